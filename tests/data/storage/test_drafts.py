@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import shutil
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
 
+import dask
 import dask.array as da
 import fsspec
 import google_crc32c
@@ -17,6 +20,7 @@ import numpy as np
 import psutil
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
+from zarr.core.sync import sync
 from zarr.storage import FsspecStore, LocalStore
 
 from dask_dml import open_dataset, write_dataset
@@ -65,13 +69,21 @@ class Faults:
     def stop_at(self, n_calls, write):
         """Let some calls pass; return whether the function raised, and whether it made no more."""
         self.n_left, has_failed = n_calls, False
-        try:
-            write()
-        except (OSError, StoreError):
-            has_failed = True
+        # A killed process makes no more calls, but the threads of Dask and zarr outlive an error.
+        with ThreadPoolExecutor(2) as pool, dask.config.set(pool=pool):
+            try:
+                write()
+            except (OSError, StoreError):
+                has_failed = True
+        sync(finish_other_tasks())
         is_over = self.n_left >= 0
         self.n_left = math.inf
         return has_failed, is_over
+
+
+async def finish_other_tasks() -> None:
+    while others := asyncio.all_tasks() - {asyncio.current_task()}:
+        await asyncio.gather(*others, return_exceptions=True)
 
 
 class FaultyFileSystem(MemoryFileSystem):
