@@ -90,8 +90,12 @@ def compare_models(
     Name: accuracy, dtype: float64
     """
     is_of_classes = _check_models(models)
+    with keep_rows(X, y) as (features, target):
+        return _compare(models, features, target, cv, is_of_classes)
+
+
+def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.DataFrame:
     main = "log_loss" if is_of_classes else "rmse"
-    X, y = keep_rows(X, y)
     rows = open_rows(X, y)
     target, _ = rows.target_and_weight(next(iter(models.values())))
     labels = compute_known_columns(y=target)["y"]

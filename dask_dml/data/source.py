@@ -238,6 +238,12 @@ class GraphLoader:
     graph: Mapping[Any, Any]
     keys: tuple[Any, ...]
 
+    @classmethod
+    def cut(cls, graph: Mapping[Any, Any], parts: Sequence[Delayed]) -> GraphLoader:
+        """Make a loader with only those tasks of a graph that some parts need."""
+        keys = [part.key for part in parts]
+        return cls(dict(cull(graph, keys)[0]), tuple(keys))
+
     def __call__(self) -> RawBlock:
         return make_raw_block(dask.get(self.graph, [*self.keys]))
 
@@ -359,14 +365,7 @@ class DaskSource:
     @property
     def is_on_cluster(self) -> bool:
         """Whether a cluster holds computed data of these arrays."""
-        graphs = [dict(array.__dask_graph__()) for array in self.arrays]
-        return any(
-            type(task).__module__.startswith("distributed")
-            # Frames made of such data name its keys, and leave its tasks out of their graphs.
-            or not graph.keys() >= getattr(task, "dependencies", frozenset())
-            for graph in graphs
-            for task in graph.values()
-        )
+        return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
         whole, columns = self.chunk_loaders(), self.columns
@@ -390,12 +389,17 @@ class DaskSource:
         if self.is_on_cluster:
             return [partial(fetch_block, chunk) for chunk in chunks]
         graph = merge_graphs(chunks)
-        loaders: list[BlockLoader] = []
-        for chunk in chunks:
-            keys = tuple(part.key for part in chunk)
-            own, _ = cull(graph, list(keys))
-            loaders.append(GraphLoader(dict(own), keys))
-        return loaders
+        return [GraphLoader.cut(graph, chunk) for chunk in chunks]
+
+
+def needs_cluster(graph: Mapping[Any, Any]) -> bool:
+    """Whether a task graph uses data that a cluster has computed."""
+    return any(
+        type(task).__module__.startswith("distributed")
+        # Frames made of such data name its keys, and leave its tasks out of their graphs.
+        or not graph.keys() >= getattr(task, "dependencies", frozenset())
+        for task in graph.values()
+    )
 
 
 def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Any, Any]:

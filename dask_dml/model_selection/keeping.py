@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import logging
 import pickle
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,53 +18,70 @@ from uuid import uuid4
 import dask
 import numpy as np
 from dask.base import is_dask_collection, tokenize
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
+from dask.sizeof import sizeof
 from numpy.typing import NDArray
 
-from dask_dml.data.ingest.rows import find_chunk_sizes, is_dask_frame, join_chunks, unwrap_array
+from dask_dml.data.ingest.rows import (
+    find_chunk_sizes,
+    is_dask_frame,
+    join_chunks,
+    unchanged,
+    unwrap_array,
+)
+from dask_dml.data.source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml.data.storage.drafts import load_arrays, save_arrays
 from dask_dml.data.storage.places import Place, find_place
-from dask_dml.data.workers import run, using_cluster
+from dask_dml.data.workers import current_workers, run, using_cluster
 from dask_dml.engine.checkpoint import Checkpoint
+from dask_dml.engine.transport.client import worker_folder
 from dask_dml.errors import CorruptChunkError, StoreFormatError
-from dask_dml.limits import free_memory_bytes
 from dask_dml.rows import open_rows
 from dask_dml.version import __version__
 
+logger = logging.getLogger(__name__)
+
+# Share of the memory that kept rows may fill. Fits need as much again for transformed rows.
+_KEPT_SHARE = 0.25
 _KIND = {"kind": "result", "version": __version__}
 _ADDRESS = re.compile(" at 0x[0-9a-f]+")
 
 
-def keep_rows(X: Any, *beside: Any) -> list[Any]:
-    """Read lazy rows, and what belongs to them, once; return them in the same containers.
+@contextmanager
+def keep_rows(X: Any, *beside: Any) -> Iterator[list[Any]]:
+    """Read lazy rows, and what belongs to them, once; yield them in the same containers.
 
-    The workers of the current cluster keep them, or else this process and, from half of its free
-    memory on, temporary files.
+    The workers of the current cluster keep them, or else this process: in memory if they fit, and
+    otherwise in temporary files.
     """
     dataset = open_rows(X).dataset
-    if dataset is None:
-        return _keep([X, *beside])
-    if hasattr(dataset, "owners"):  # rows stay with their owners
-        return [dataset, *beside]
-    names = [name for name in ("X", "y", "sample_weight") if getattr(dataset, name) is not None]
-    kept = _keep([*(getattr(dataset, name) for name in names), *beside])
-    dataset = copy(dataset)
-    vars(dataset).update(zip(names, kept, strict=False))
-    return [dataset, *kept[len(names) :]]
+    with ExitStack() as files:
+        if dataset is None:
+            yield _keep([X, *beside], files)
+        elif hasattr(dataset, "owners"):  # rows stay with their owners
+            yield [dataset, *beside]
+        else:
+            names = [n for n in ("X", "y", "sample_weight") if getattr(dataset, n) is not None]
+            kept = _keep([*(getattr(dataset, name) for name in names), *beside], files)
+            dataset = copy(dataset)
+            vars(dataset).update(zip(names, kept, strict=False))
+            yield [dataset, *kept[len(names) :]]
 
 
-def _keep(given: list[Any]) -> list[Any]:
+def _keep(given: list[Any], files: ExitStack) -> list[Any]:
     opened = [v if is_dask_frame(v) else unwrap_array(v, "X") for v in given]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
     # Without optimisation, what the graphs share is computed once.
     grids = [_split(opened[n]) for n in lazy]
     parts = [part for grid in grids for part in grid.ravel()]
     with using_cluster() as client:
-        if client is None and parts:
-            folder, limit_bytes = TemporaryDirectory(prefix="dask-dml-"), free_memory_bytes() // 2
-            keep = delayed(_keep_part, pure=False)
-            parts = [keep(part, folder, limit_bytes) for part in parts]
-        kept = iter(dask.persist(*parts))
+        graph = merge_graphs([tuple(parts)])
+        room_bytes = _KEPT_SHARE * sum(worker.memory_bytes for worker in current_workers())
+        nbytes = (_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True))
+        if needs_cluster(graph) or sum(nbytes) <= room_bytes:
+            kept = iter(dask.persist(*parts))
+        else:
+            kept = iter(_write_parts(parts, graph, files.enter_context(_naming_files(client))))
     found = list(given)
     for n, grid in zip(lazy, grids, strict=True):
         for place in np.ndindex(grid.shape):
@@ -74,28 +94,13 @@ def _split(values: Any) -> NDArray[Any]:
     return np.array(values.to_delayed(optimize_graph=False))
 
 
-class _OnDisk:
-    """A part of the rows in a temporary file, which is deleted with the last of them."""
-
-    def __init__(self, part: Any, folder: TemporaryDirectory[str]) -> None:
-        self.folder = folder
-        self.path = Path(folder.name, uuid4().hex)
-        self.path.write_bytes(pickle.dumps(part, protocol=5))
-
-    def __reduce__(self) -> Any:
-        return _read, (self.path,)
-
-
-def _read(path: Path) -> Any:
-    return pickle.loads(path.read_bytes())  # noqa: S301 (a private file of this process)
-
-
-def _keep_part(part: Any, folder: TemporaryDirectory[str], limit_bytes: int) -> Any:
-    return part if free_memory_bytes() > limit_bytes else _OnDisk(part, folder)
-
-
-def _load(part: Any) -> Any:
-    return _read(part.path) if isinstance(part, _OnDisk) else part
+def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> float:
+    """Return the memory of an array or a frame. If its shape does not tell, one part is read."""
+    is_dense = type(values._meta) is np.ndarray and values.dtype != object
+    if is_dense and not np.isnan(values.nbytes):
+        return float(values.nbytes)
+    (nbytes,) = run([delayed(sizeof)(parts.flat[parts.size // 2])], is_local=False)
+    return float(nbytes * parts.size)
 
 
 def _collect(like: Any, parts: NDArray[Any]) -> Any:
@@ -103,10 +108,81 @@ def _collect(like: Any, parts: NDArray[Any]) -> Any:
     if is_dask_frame(like):
         import dask.dataframe as dd
 
-        loaded = [delayed(_load)(part) for part in parts]
+        loaded = [delayed(unchanged)(part) for part in parts]
         return dd.from_delayed(loaded, like._meta, like.divisions, verify_meta=False)
-    kept = join_chunks(parts.ravel().tolist(), _load, like.chunks, like._meta)
+    kept = join_chunks(parts.ravel().tolist(), unchanged, like.chunks, like._meta)
     return find_chunk_sizes(kept)[0]
+
+
+@contextmanager
+def _naming_files(client: Any) -> Iterator[Path]:
+    """Yield the beginning of the names of temporary files, which are removed afterwards.
+
+    On a cluster they are in each worker's own folder, which Dask removes if the worker dies.
+    """
+    if client is None:
+        with TemporaryDirectory(prefix="dask-dml-") as folder:
+            yield Path(folder, "part")
+        return
+    name = f"dask-dml-{uuid4().hex}"
+
+    def remove(dask_worker: Any) -> None:
+        for path in Path(dask_worker.local_directory).glob(f"{name}-*"):
+            path.unlink(missing_ok=True)
+
+    try:
+        yield Path(name)
+    finally:
+        # Started without waiting for its end, since a worker may hang.
+        client.loop.add_callback(client.run, remove, on_error="ignore")
+
+
+def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path) -> list[Delayed]:
+    """Write parts to temporary files, and return the tasks that read them."""
+    files = [
+        _PartFile(Path(f"{name}-{number}"), GraphLoader.cut(graph, [part]))
+        for number, part in enumerate(parts)
+    ]
+    write, read = delayed(_write, pure=False), delayed(_PartFile.read, pure=False)
+    run([write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False)
+    return [*map(read, files)]
+
+
+class _PartFile:
+    """A part of the rows in a temporary file. Machines without the file compute the part again."""
+
+    def __init__(self, name: Path, compute: GraphLoader) -> None:
+        self.name, self._compute = name, compute
+
+    def read(self) -> Any:
+        """Return the part; the workers of one machine read each other's files."""
+        own = worker_folder() / self.name
+        others = () if own == self.name else own.parent.parent.glob(f"*/{self.name}")
+        for path in chain([own], others):
+            with suppress(OSError):
+                return _read(path)
+        part = self._compute().X
+        _write(self.name, part)
+        return part
+
+
+def _write(name: Path, part: Any) -> None:
+    path = worker_folder() / name
+    if not path.is_absolute():  # this is the client of the cluster
+        return
+    draft = Path(f"{path}-{uuid4().hex}")
+    try:
+        with draft.open("wb") as file:
+            pickle.dump(part, file, protocol=5)
+        draft.replace(path)
+    except OSError as error:  # such as a full disk
+        draft.unlink(missing_ok=True)
+        logger.warning("some rows are read again for each fit, as they cannot be kept: %s", error)
+
+
+def _read(path: Path) -> Any:
+    with path.open("rb") as file:
+        return pickle.load(file)  # noqa: S301 (a private file of this search)
 
 
 class Results:

@@ -52,7 +52,11 @@ class _Search:
         further arguments of the estimator's `fit`, and ``groups``.
         """
         given = [v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())]
-        X, y, *beside = keep_rows(*given)
+        with keep_rows(*given) as (features, target, *beside):
+            self._search(features, target, dict(zip(params, beside, strict=True)))
+        return self
+
+    def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
         kept = None
         if self.checkpoint is not None:
             if getattr(self, "random_state", 0) is None:
@@ -60,18 +64,17 @@ class _Search:
                     f"{type(self).__name__}(checkpoint=..., random_state=None) would draw other "
                     "candidates when it goes on: give random_state an integer"
                 )
-            kept = Results(self.checkpoint, X, y, *beside)
+            kept = Results(self.checkpoint, X, y, *params.values())
         backend = SharedPasses(kept)
         config = parallel_config(backend=backend)
         backend.__dict__["terminate"] = config.unregister  # the last fit is no part of the search
         try:
             with config, warned_once():
-                super().fit(X, y, **dict(zip(params, beside, strict=True)))  # type: ignore[misc]
+                super().fit(X, y, **params)  # type: ignore[misc]
         except ValueError:
             if backend.failed is not None:  # scikit-learn's error hides the cause in a long text
                 backend.failed.raise_error()
             raise
-        return self
 
 
 @with_parameters
@@ -100,8 +103,8 @@ class _SearchParameters:
 class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearchCV):
     """Search for the best parameters, like scikit-learn's class of this name.
 
-    Lazy rows are read once and kept for all fits: by the workers of the current cluster, or else in
-    this process and, from half of its free memory on, in temporary files.
+    Lazy rows are read once and kept for all fits, by the workers of the current cluster or else by
+    this process. Rows that would fill more than a quarter of the memory go to temporary files.
 
     `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet` of this package, alone or as the last
     step of a pipeline, are fitted together if candidates differ in ``C``, ``alpha`` or
@@ -261,9 +264,8 @@ def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> An
 
     See `GridSearchCV` for how rows are read.
     """
-    X, y = keep_rows(X, y)
-    with parallel_config(backend=SharedPasses()), warned_once():
-        return sklearn.model_selection.cross_val_score(estimator, X, y, **options)
+    with keep_rows(X, y) as rows, parallel_config(backend=SharedPasses()), warned_once():
+        return sklearn.model_selection.cross_val_score(estimator, *rows, **options)
 
 
 def cross_val_predict(
@@ -273,19 +275,18 @@ def cross_val_predict(
 
     Lazy rows are read once; see `GridSearchCV`. Their predictions are computed.
     """
-    X, y = keep_rows(X, y)
     settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
-    with warned_once():
+    with keep_rows(X, y) as (features, target), warned_once():
         fits = sklearn.model_selection.cross_validate(
-            estimator, X, y, scoring=_skip_scoring, **settings, **options
+            estimator, features, target, scoring=_skip_scoring, **settings, **options
         )
-    tests = fits["indices"]["test"]
-    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(X))):
-        raise ValueError("cross_val_predict(cv=...) must have each row in one test set")
-    predicted = [
-        compute_columns(rows=getattr(fitted, method)(_safe_indexing(X, test)))["rows"]
-        for fitted, test in zip(fits["estimator"], tests, strict=True)
-    ]
+        tests = fits["indices"]["test"]
+        if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(features))):
+            raise ValueError("cross_val_predict(cv=...) must have each row in one test set")
+        predicted = [
+            compute_columns(rows=getattr(fitted, method)(_safe_indexing(features, test)))["rows"]
+            for fitted, test in zip(fits["estimator"], tests, strict=True)
+        ]
     return np.concatenate(predicted)[np.argsort(np.concatenate(tests))]
 
 

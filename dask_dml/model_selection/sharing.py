@@ -12,6 +12,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -180,10 +181,11 @@ class SharedPasses(ParallelBackendBase):
         with parallel_config(backend=self._separate):
             self._run_together(fits)
             for group in _divide(fits, by_split=True):
-                if shared := _encode_once([fits[job] for job in group]):
-                    encoded = dict(zip(group, shared, strict=True))
-                    self._run_together(encoded)
-                    self._run_separately(encoded)
+                with ExitStack() as kept:
+                    if shared := _encode_once([fits[job] for job in group], kept):
+                        encoded = dict(zip(group, shared, strict=True))
+                        self._run_together(encoded)
+                        self._run_separately(encoded)
             self._run_separately(fits)
         have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
@@ -266,11 +268,12 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     return results
 
 
-def _encode_once(fits: Sequence[_Fit]) -> Sequence[_Fit] | None:
+def _encode_once(fits: Sequence[_Fit], kept: ExitStack) -> Sequence[_Fit] | None:
     """Return fits of the last step to rows that the steps before it have transformed once.
 
     The given fits have the same split, and the same parameters of these steps, which learn from the
-    training rows. None says that they have nothing to share.
+    training rows. The transformed rows are ``kept`` until that stack is closed. None says that the
+    fits have nothing to share.
     """
     first, options = fits[0], fits[0].options
     steps, last = first.open_steps(first.divide_parameters()[1])
@@ -298,7 +301,7 @@ def _encode_once(fits: Sequence[_Fit]) -> Sequence[_Fit] | None:
         if steps:
             target = None if y is None else _safe_indexing(y, train)
             X = clone(Pipeline(steps)).fit(_safe_indexing(X, train), target).transform(X)
-        (X,) = keep_rows(X)
+        (X,) = kept.enter_context(keep_rows(X))
     except (ValueError, TypeError, DaskDMLError):
         return None  # separate fits tell for each candidate what is wrong
     known |= {"train": train, "test": test}

@@ -74,7 +74,7 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     X, y = rows
     n_loaded = []
     if not is_in_memory:
-        monkeypatch.setattr(keeping, "free_memory_bytes", lambda: 0)
+        monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
         monkeypatch.setattr("dask_dml.engine.local.free_memory_bytes", lambda: 1_000)
         read = keeping._read
         monkeypatch.setattr(keeping, "_read", lambda path: n_loaded.append(1) or read(path))

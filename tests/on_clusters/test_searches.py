@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from uuid import uuid4
+
 import dask.array as da
+import dask.dataframe as dd
 import numpy as np
 import pytest
+from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
+from support.clusters import wait_until
 
 from dask_dml.chaos import compare
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.model_selection import GridSearchCV
+from dask_dml.model_selection import GridSearchCV, keeping
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
@@ -39,3 +45,33 @@ def test_an_interrupted_search_leaves_nothing_on_the_cluster(client, estimator):
     with pytest.raises(KeyboardInterrupt):
         GridSearchCV(estimator, {}, cv=3, scoring=interrupt).fit(X, X[:, 0] > 0)
     assert GridSearchCV(estimator, {}, cv=3).fit(X, X[:, 0] > 0).best_score_ > 0.8
+
+
+@pytest.mark.parametrize("as_frame", [False, True])
+def test_rows_beyond_memory_are_read_once_and_kept_in_files(
+    client, tmp_path, monkeypatch, as_frame
+):
+    rows = np.random.default_rng(0).normal(size=(4_000, 5))
+
+    def read(block):
+        (tmp_path / uuid4().hex).touch()
+        return block
+
+    def find_files(dask_worker):
+        return [*Path(dask_worker.local_directory).glob("dask-dml-*")]
+
+    def score(model, X, y):
+        seen.append(sum(map(len, client.run(find_files).values())))
+        return model.score(X, y)
+
+    X = da.from_array(rows, chunks=(500, 5)).map_blocks(read, meta=np.empty((0, 0)))
+    X = dd.from_dask_array(X, [*"abcde"]) if as_frame else X
+    y = X.sum(axis=1) > 0.3
+    model, seen = LogisticRegression(), []
+    search = GridSearchCV(model, {"C": [1e-4, 1.0]}, cv=2, scoring=score)
+    expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
+    monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
+    np.testing.assert_allclose(search.fit(X, y).cv_results_["mean_test_score"], expected)
+    assert len([*tmp_path.iterdir()]) <= 8 + 1  # one part of a frame is read for its size
+    assert seen[-1] == 2 * 8
+    wait_until(lambda: not any(client.run(find_files).values()), "the files are removed")

@@ -13,6 +13,7 @@ from concurrent.futures import CancelledError
 from concurrent.futures import Future as ThreadFuture
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any, TypeVar
 
 from distributed import Client, Future, default_client, get_worker, wait
@@ -55,6 +56,11 @@ def is_in_task() -> bool:
     except ValueError:
         return False
     return True
+
+
+def worker_folder() -> Path:
+    """Return the folder of the worker that runs this task; an empty path outside of tasks."""
+    return Path(get_worker().local_directory) if is_in_task() else Path()
 
 
 def import_on_scheduler(client: Client, module: str) -> Any:
