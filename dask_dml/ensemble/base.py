@@ -115,7 +115,9 @@ class TreeEstimator(RunParameters, Estimator):
         """Explain the scores of rows, by what each column adds to them.
 
         The values of a row and `expected_value_` add up to its score, whose unit is that of the
-        trees: log-odds for classifiers, and logarithms for ``loss="poisson"`` and ``"gamma"``.
+        trees: log-odds for boosted classifiers, shares of the votes for forests, and logarithms for
+        ``loss="poisson"`` and ``"gamma"``. The shares of more than two classes are divided by their
+        sum to become probabilities.
 
         Parameters
         ----------

@@ -49,6 +49,9 @@ class TreeParameters:
     share_of_columns: float = 1.0  # drawn at random for each node
     min_rows_to_split: int = 2
     pure_value: float = math.inf  # absolute value of nodes whose rows are all alike
+    largest_value: float = (
+        math.inf
+    )  # limit of the absolute value of a leaf, before the learning rate
     groups: tuple[frozenset[int], ...] = ()  # columns that may act together; empty if all may
 
     @property
@@ -187,7 +190,8 @@ class Growth:
         column = histogram[:, : self._parameters.offsets[1]]  # each has all rows
         gradient, curvature, n_rows = column.sum(axis=1).tolist()
         sums = gradient / self._scale.gradient, curvature / self._scale.curvature, float(n_rows)
-        self._add_node(_Node(sums, groups=self._parameters.groups))
+        bounds = -self._parameters.largest_value, self._parameters.largest_value
+        self._add_node(_Node(sums, bounds=bounds, groups=self._parameters.groups))
 
     def _go_on(self) -> None:
         """Split the next nodes, and choose the children to count.

@@ -50,6 +50,9 @@ _EARLY_ROWS = 10_000  # from which `early_stopping="auto"` holds rows out, as in
 _RANKED_ROWS = 100_000  # up to which exactly the wanted number of rows is held out
 # Largest table of bins of which blocks keep a second copy, by columns.
 _COPIED_BYTES = 2**28
+# Most that one tree adds to a logarithm or to log-odds. The loss of a rare class has so little
+# curvature that a full Newton step overshoots, and the following ones diverge.
+_LARGEST_STEP = 2.0
 
 
 @with_parameters
@@ -59,7 +62,8 @@ class BaseHistGradientBoosting(TreeEstimator):
     Parameters
     ----------
     learning_rate : float
-        Factor on the values of all leaves.
+        Factor on the values of all leaves. Unlike in scikit-learn, one tree changes log-odds and
+        logarithms by at most 2, so that fits of rare classes do not diverge.
     max_iter : int
         Most iterations, each of which adds a tree, or one for each of several classes.
     l2_regularization : float
@@ -185,12 +189,14 @@ class BaseHistGradientBoosting(TreeEstimator):
             seed,
             has_copy=n_rows * binner.width <= _COPIED_BYTES,
         )
+        largest_step = math.inf if self._link == "identity" else _LARGEST_STEP
         parameters = self._tree_parameters(
             binner,
             loss.n_outputs,
             min_curvature=1e-3,
             penalty=self.l2_regularization,
             learning_rate=self.learning_rate,
+            largest_value=largest_step / self.learning_rate,
             share_of_columns=self.max_features,
             groups=self._find_groups(binner),
         )

@@ -213,3 +213,13 @@ def test_a_classifier_refuses_what_it_cannot_fit():
         model.fit(SMALL, list("ccaacc"))
     with pytest.raises(ValueError, match="X has 1 features"):
         model.fit(SMALL[:, :1], list("ababab"))
+
+
+def test_a_rare_class_does_not_make_the_fit_diverge():
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(20_000, 4))
+    y = 2.0 * X[:, 0] + X[:, 1] * X[:, 2] + rng.logistic(size=len(X)) > 9.0
+    model = HistGradientBoostingClassifier(max_iter=10, early_stopping=False)
+    found = model.fit(X[:10_000], y[:10_000]).predict_proba(X[10_000:])
+    assert np.all(np.diff(model.history_["objective"]) < 0.0)
+    assert log_loss(y[10_000:], found) < 1.5 * log_loss(y[10_000:], np.full(10_000, y.mean()))
