@@ -355,9 +355,8 @@ def _warn_of_losses(choices: Sequence[Choice]) -> None:
     }
     warn_of_columns(
         lost,
-        "TableVectorizer does not use all of the table. Correct values that cannot be read; drop "
-        "what is left out, or make features of it yourself. `describe` tells what became of each "
-        "column.",
+        "TableVectorizer does not use all of the table. Correct or drop these columns, or make "
+        "features of them yourself. `describe` tells what became of each column.",
     )
 
 

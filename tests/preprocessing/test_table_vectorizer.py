@@ -554,3 +554,9 @@ def test_a_model_reads_a_folder_as_its_fit_did(tmp_path):
 def test_a_column_without_a_finite_value_is_left_out():
     frame = pd.DataFrame({"a": [np.inf, -np.inf, np.nan], "b": [1.0, 2.0, 3.0]})
     assert "finite" in TableVectorizer().fit(frame).describe().loc["a", "reason"]
+
+
+def test_hashed_words_take_a_table_without_rows():
+    table = pd.DataFrame({"note": [f"parcel number {i} came late" for i in range(300)]})
+    fitted = TableVectorizer(text="hash").fit(table)
+    assert fitted.transform(table.head(0)).shape == (0, fitted.transform(table).shape[1])

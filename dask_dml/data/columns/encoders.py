@@ -325,7 +325,8 @@ class WordEncoder:
 
         hashing = HashingVectorizer(n_features=self.width, dtype=np.float32)
         texts = [value if isinstance(value, str) else "" for value in values]
-        numbers[:] = hashing.transform(texts).toarray()
+        if texts:  # scikit-learn refuses none
+            numbers[:] = hashing.transform(texts).toarray()
         return np.zeros(len(texts), bool)
 
 

@@ -280,18 +280,20 @@ def find_disagreeing(sums: SeparateSums, scale: Array) -> NDArray[np.intp]:
 
     ``scale`` divides the entries of a gradient, which makes them comparable.
     """
-    rows = np.array([block.n_rows for block in sums.blocks], dtype=np.float64)
-    means = np.stack([(block.gradient / scale).ravel() for block in sums.blocks]) / rows[:, None]
-    is_finite = np.array([_is_finite(block) for block in sums.blocks])
+    numbers = np.flatnonzero([block.n_rows for block in sums.blocks])  # empty blocks have no mean
+    blocks = [sums.blocks[number] for number in numbers]
+    rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
+    means = np.stack([(block.gradient / scale).ravel() for block in blocks]) / rows[:, None]
+    is_finite = np.array([_is_finite(block) for block in blocks])
     if not is_finite.any():
-        return np.arange(len(rows))
+        return numbers
     center = trimmed_mean(means[is_finite], rows[is_finite])
     distance = np.full(len(rows), np.inf)
     # The mean of a block with few rows is farther away by chance.
     apart = np.linalg.norm(means[is_finite] - center, axis=1)
     distance[is_finite] = apart * np.sqrt(rows[is_finite])
     usual = np.median(distance) if len(rows) >= _LEAST_BLOCKS else np.inf
-    return np.flatnonzero(~is_finite | (distance > _FAR * usual))
+    return numbers[~is_finite | (distance > _FAR * usual)]
 
 
 def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
@@ -302,7 +304,7 @@ def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array)
     some axes, and so is the estimate. Trimmed column by column, it would have an error there, which
     no curvature holds back.
     """
-    blocks = [block for number, block in enumerate(sums.blocks) if number not in disagreeing]
+    blocks = [each for n, each in enumerate(sums.blocks) if each.n_rows and n not in disagreeing]
     rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
     n_rows = sum(block.n_rows for block in sums.blocks)
     if not blocks:

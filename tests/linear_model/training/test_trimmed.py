@@ -116,3 +116,12 @@ def test_models_that_need_exact_sums_are_refused(model, match):
 def test_trimmed_means_need_workers_in_step():
     with pytest.raises(IncompatibleError, match="consistency='async'"):
         dml.Runtime(aggregation="trimmed-mean", consistency="async")
+
+
+def test_blocks_without_rows_do_not_disagree():
+    chunks = (N // 4,) * 4 + (0,)
+    blocks = da.from_array(X, chunks=(chunks, -1)), da.from_array(Y, chunks=(chunks,))
+    runtime = dml.Runtime(client="local", aggregation="trimmed-mean")
+    model = LogisticRegression(runtime=runtime).fit(*blocks)
+    assert model.faults_.empty
+    assert objective(model) < 1.01 * objective(LogisticRegression().fit(X, Y))
