@@ -19,6 +19,7 @@ from dask_dml.data.ingest.rows import compute_known_columns
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.model_selection.keeping import keep_rows
+from dask_dml.report.metrics import find_known
 from dask_dml.rows import open_rows
 from dask_dml.wrappers import ParallelPostFit
 
@@ -103,6 +104,8 @@ def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.Da
         (np.sort(train), np.sort(test))  # so that each partition of lazy rows is read once
         for train, test in check_cv(cv, labels, classifier=is_of_classes).split(labels, labels)
     ]
+    if is_of_classes:
+        splits = _without_unknown_classes(splits, labels)
     found: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
     for split in splits:
@@ -122,10 +125,26 @@ def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.Da
                 if len(errors) == len(models):
                     raise errors[next(iter(models))] from None
                 words = f"{name} failed, and its row is empty. {type(error).__name__}: {error}"
-                warnings.warn(words, FitFailedWarning, stacklevel=2)
+                warnings.warn(words, FitFailedWarning, stacklevel=3)
     kept = {name: pd.DataFrame(own) for name, own in found.items() if name not in errors}
     folds = pd.concat(kept, names=["model", "fold"])
     return _summarise(folds, splits, main).reindex([*models])
+
+
+def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
+    """Leave out test rows whose class the training rows lack: no model has a loss for them."""
+    known = [find_known(pd.unique(labels[train]), labels[test]) for train, test in splits]
+    left_out = np.concatenate(
+        [labels[test[~own]] for (_, test), own in zip(splits, known, strict=True)]
+    )
+    if len(left_out):
+        warnings.warn(
+            f"{len(left_out):,} test rows do not count, since the training rows of their fold lack "
+            f"their class: {sorted({*left_out.tolist()})[:5]}. To count them, join rare classes",
+            UserWarning,
+            stacklevel=4,
+        )
+    return [(train, test[own]) for (train, test), own in zip(splits, known, strict=True)]
 
 
 def _check_models(models: Any) -> bool:

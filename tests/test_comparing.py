@@ -128,3 +128,13 @@ def test_a_comparison_is_drawn(orders):
     assert ax.get_xlabel() == "r2 (more is better)"
     assert [text.get_text().split("\n")[0] for text in ax.get_yticklabels()] == ["strong", "weak"]
     assert plot_comparison(found, "rmse_behind").get_xlabel() == "rmse behind (less is better)"
+
+
+@pytest.mark.filterwarnings("ignore:The least populated class")
+def test_a_class_of_one_row_does_not_count():
+    X = np.arange(100.0)[:, None] % 10
+    y = np.where(X[:, 0] > 4, "high", "low").astype(object)
+    y[0] = "odd"
+    with pytest.warns(UserWarning, match=r"1 test rows do not count.*\['odd'\]"):
+        found = dml.compare_models({"linear": LogisticRegression()}, X, y)
+    assert found["accuracy"]["linear"] == 1.0

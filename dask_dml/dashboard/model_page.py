@@ -54,8 +54,8 @@ def write_report(
         Rows that the model has not seen; a pipeline takes raw rows. Files are CSV or Parquet.
         Without them, the report has only the coefficients and the fit.
     y : array-like of shape (n,) or str, optional
-        Their target, or its column in X; left out with a dataset. Rows without a target do not
-        count.
+        Their target, or its column in X; left out with a dataset. Rows without a target, or of a
+        class that the model has not seen, do not count; the report says how many there are.
     sample_weight : array-like of shape (n,), optional
     title : str, optional
         Headline of the report.
@@ -98,6 +98,7 @@ def write_report(
     found: dict[str, Any] = {
         "model": name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
+        "chosen": {name: str(v) for name, v in getattr(model, "best_params_", {}).items()},
         "features": _find_largest(last),
         "version": __version__,
     }

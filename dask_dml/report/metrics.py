@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import expit, logsumexp, softmax
 from sklearn import metrics
@@ -28,13 +29,10 @@ def classification_metrics(
     if sample_weight is not None:
         counted = sample_weight > 0.0
         y, scores, sample_weight = y[counted], scores[counted], sample_weight[counted]
-    codes = np.searchsorted(classes, y)
-    known = classes[np.minimum(codes, len(classes) - 1)] == y
+    known = find_known(classes, y)
     if not known.all():
-        raise DataError(
-            f"y holds {sorted(set(y[~known].tolist()))[:5]}, which the model does not know: "
-            f"it was fitted on the classes {classes[:10].tolist()}"
-        )
+        raise unknown_classes(classes, y[~known])
+    codes = np.searchsorted(classes, y)
     is_binary, rows = scores.ndim == 1, np.arange(len(y))
     if is_binary:
         losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
@@ -65,6 +63,23 @@ def classification_metrics(
             area = getattr(metrics, f"{name}_score")
             values[name] = area(codes, scores, sample_weight=sample_weight) if has_both else np.nan
     return {"n_rows": n_rows} | {name: float(value) for name, value in values.items()}
+
+
+def find_known(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return which labels are among the classes of a model."""
+    if y.dtype.kind in "biuf" and classes.dtype.kind in "biuf":
+        return np.isin(y, classes)
+    return pd.Index(y, dtype=object).isin(classes.tolist())  # NumPy is slow for objects
+
+
+def unknown_classes(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
+    """Make the error for labels that are not among the classes of a model."""
+    more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
+    return DataError(
+        f"y holds {sorted(set(labels.tolist()))[:5]}, which the model does not know: it was fitted "
+        f"on the classes {classes[:10].tolist()}{more}. Leave out the rows of other classes, or "
+        "fit the model on rows of all classes"
+    )
 
 
 def count_answers(

@@ -36,6 +36,13 @@ _MOST_POINTS, _MOST_LEVELS = 12, 8
 _N_FITS, _N_DRAWS = 20, 100
 # Fits of slow models end after some seconds; the spread of fewer than five says nothing.
 _FITS_S, _FEWEST_FITS = 10.0, 5
+# Units of SHAP values, by the link of the trees.
+_UNITS = {
+    "identity": "prediction",
+    "log": "logarithm of the prediction",
+    "logit": "log-odds",
+    "share": "share of the votes",
+}
 _WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _DAY = np.timedelta64(1, "D")
 
@@ -135,6 +142,7 @@ class _Way(NamedTuple):
     part: str
     at: Sequence[Any]
     columns: Sequence[pd.Series[Any]]
+    n_more: int = 0  # rarer levels, which are left out
 
 
 def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
@@ -144,7 +152,7 @@ def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
         yield from _vary_times(column, times)
         return
     codes, levels = factorise(column)
-    numbers = steps.read_numbers(column)
+    numbers, n_more = steps.read_numbers(column), 0
     if numbers is not None and len(levels) > _MOST_LEVELS:
         rows = np.argsort(numbers)[: int(np.isfinite(numbers).sum())]
         # Half of the points are where most rows are, the others in equal distances.
@@ -164,8 +172,9 @@ def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
             most = most[np.argsort(numbers[first[most]])]
         rows, names = first[most], [*map(level_name, levels), MISSING]
         kind, at = "levels", [names[code] for code in known[most]]
+        n_more = len(known) - len(most)
     if len(rows) > 1:
-        yield _Way(kind, "", at, [column.take(np.full(len(column), row)) for row in rows])
+        yield _Way(kind, "", at, [column.take(np.full(len(column), row)) for row in rows], n_more)
 
 
 def _vary_times(column: pd.Series[Any], times: Any) -> Iterator[_Way]:
@@ -221,6 +230,7 @@ def _find_effect(
         "part": way.part,
         "kind": way.kind,
         "at": way.at,
+        "more": way.n_more,
         "means": means,
         "errors": None if errors is None else errors * versions[0][1],
     }
@@ -323,7 +333,8 @@ def _explain_trees(
         known = steps.read_numbers(table[name]) if known is None else known
         ranks = None if known is None else pd.Series(known).rank(pct=True).to_numpy()
         found.append({"column": str(name), "values": own, "ranks": ranks})
-    return {"rows": len(table), "class": str(label), "columns": found}
+    unit = _UNITS.get(getattr(last, "_link", ""), "score")
+    return {"rows": len(table), "class": str(label), "unit": unit, "columns": found}
 
 
 def find_source(feature: str, columns: Sequence[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,7 @@ _MOST_GROUPS = 12
 # Groups count as wrong if their error is larger than this many standard errors.
 _CERTAIN = 4.0
 # Classes of a confusion matrix; the rarest others are left out.
-_MOST_CLASSES = 12
+_MOST_CLASSES = 8
 _MOST_PERIODS = 60
 # Lengths of periods in days, with their names for pandas and for people.
 _PERIODS = (
@@ -55,6 +56,7 @@ def find_results(
         y, scores, weight = scored
         scored = ScoredRows(y[order], scores[order], None if weight is None else weight[order])
     metrics, constant = _compare_with_constant(steps, scored)
+    is_missing, is_useless = pd.isna(tested.left_out), _is_useless(metrics)
     answer = _name_answer(steps, target)
     found: dict[str, Any] = {
         "target": target,
@@ -63,8 +65,9 @@ def find_results(
         "metrics": metrics,
         "constant": constant,
         "rows": len(scored.y),
-        "missing": tested.n_missing,
-        "columns": tested.n_columns,
+        "missing": int(is_missing.sum()),
+        "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
+        "is_useless": is_useless,
     }
     if scored.y.ndim > 1 or (scored.scores.ndim > 1 and not steps.is_classifier):
         return found  # several targets
@@ -116,9 +119,23 @@ def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list
         mean = np.average(y, axis=0, weights=weight)
         own = regression_metrics(y, scores, weight)
         constant = regression_metrics(y, np.zeros_like(y) + mean, weight)
-        answer = f"always the mean, {mean:.4g}" if y.ndim == 1 else "always the means"
+        answer = f"always the mean, {_format(mean)}" if y.ndim == 1 else "always the means"
     rows = [[*_METRICS[name], own[name], constant[name]] for name in _METRICS if name in own]
     return rows, answer
+
+
+def _is_useless(metrics: list[Any]) -> bool:
+    """Whether the constant answer has the smaller loss; without a loss, more right answers."""
+    behind = {name: own - constant for name, _, own, constant in metrics}
+    losses = (_METRICS[name][0] for name in ("log_loss", "rmse"))
+    loss = next((name for name in losses if name in behind), "")
+    return bool(behind[loss] > 0.0 if loss else behind[_METRICS["accuracy"][0]] < 0.0)
+
+
+def _format(number: float) -> str:
+    """Write a number with four digits, and without an exponent unless it is tiny."""
+    rounded = float(f"{number:.4g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
 def _summarise(metrics: list[Any], constant: str, n_rows: int) -> str:
@@ -130,8 +147,8 @@ def _summarise(metrics: list[Any], constant: str, n_rows: int) -> str:
             f"the answer “{constant}” is right for {100 * other:.1f} %."
         )
     return (
-        f"On {n_rows:,} test rows, it is off by {own:.3g} on average; "
-        f"the answer “{constant}” is off by {other:.3g}."
+        f"On {n_rows:,} test rows, it is off by {_format(own)} on average; "
+        f"the answer “{constant}” is off by {_format(other)}."
     )
 
 
@@ -146,6 +163,7 @@ def _average(sums: pd.DataFrame) -> pd.DataFrame:
 def _find_wrong_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
     """Return the levels whose mean prediction is furthest from the truth, beyond chance."""
     found: list[list[Any]] = []
+    groups = {column: sums for column, sums in groups.items() if len(sums) > 1}
     for column, sums in groups.items():
         means = _average(sums)
         gap = means["predicted"] - means["actual"]
@@ -220,7 +238,8 @@ def _count_answers(
     classes = steps.last.classes_
     codes, answers = np.searchsorted(classes, y), scores.argmax(axis=1)
     hits, came, answered = count_answers(codes, answers, weight, len(classes))
-    kept = np.sort(np.argsort(-came, kind="stable")[:_MOST_CLASSES])
+    counts = np.maximum(came, answered)
+    kept = np.argsort(-counts, kind="stable")[: min(_MOST_CLASSES, np.count_nonzero(counts))]
     return {
         "names": [str(name) for name in classes],
         "kept": kept,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import call
 from typing import Any, NamedTuple
@@ -45,6 +45,7 @@ from dask_dml.errors import DataError
 from dask_dml.limits import n_cores
 from dask_dml.matrix.categorical import CategoricalBlock
 from dask_dml.metrics import ScoredRows, compute_scores, score_rows
+from dask_dml.report.metrics import find_known, unknown_classes
 from dask_dml.rows import Rows, open_rows
 from dask_dml.runtime import Runtime
 
@@ -170,8 +171,8 @@ class TestedRows:
     """
 
     scored: ScoredRows
-    n_columns: int
-    n_missing: int = 0  # rows without a target, which do not count
+    # Targets of the rows that do not count: missing ones, and classes that the model does not know.
+    left_out: NDArray[Any] = field(default_factory=lambda: np.empty(0))
     groups: dict[str, pd.DataFrame] | None = None
     time: str = ""
     times: pd.DataFrame | None = None
@@ -180,13 +181,16 @@ class TestedRows:
 
 class _Part(NamedTuple):
     scored: ScoredRows
-    n_missing: int
     groups: dict[str, pd.DataFrame | None]
     times: dict[str, pd.DataFrame]
     ranks: Array  # random numbers of the sampled rows
     table: pd.DataFrame | None
     y: NDArray[Any]
     like: Any  # the first row, as the model takes it
+
+
+# A part if any of its rows count, and the targets of those that do not.
+_Outcome = tuple[_Part | None, NDArray[Any]]
 
 
 def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> TestedRows:
@@ -199,17 +203,20 @@ def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> T
         y = rows.y
     opened = open_rows(rows.X, y, sample_weight)
     if hasattr(opened.dataset, "owners"):  # only scores may leave their owners
-        return TestedRows(score_rows(model, opened.dataset, y, sample_weight), len(_names(opened)))
+        return TestedRows(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
         raise DataError("write_report needs the target of X: give y as well, or leave out X")
     target, weight = opened.target_and_weight(model)
     steps, names = FittedSteps(model), _names(opened)
     test = partial(_test_part, steps, names)
     found = [*(_test_lazy if opened.is_lazy else _test_local)(test, opened, target, weight)]
-    parts = [part for part in found if part is not None]
-    if not parts:
-        raise DataError("X has no rows with a target: give test rows whose y is known")
-    return _join(steps, names, parts)
+    parts = [part for part, _ in found if part is not None]
+    left_out = np.concatenate([np.empty(0, object), *(labels for _, labels in found)])
+    if parts:
+        return replace(_join(names, parts), left_out=left_out)
+    if len(unknown := left_out[pd.notna(left_out)]):
+        raise unknown_classes(steps.last.classes_, unknown)
+    raise DataError("X has no rows with a target: give test rows whose y is known")
 
 
 def _names(rows: Rows) -> list[Any]:
@@ -222,24 +229,24 @@ def _names(rows: Rows) -> list[Any]:
     return default_names(shape[1]) if len(shape) == 2 else ["text"]
 
 
-def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Part | None]:
+def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome]:
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
     check_consistent_length(X, y, weight)
     starts = range(0, len(y), _PART_ROWS)
 
-    def test_from(start: int) -> _Part | None:
+    def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
         given = None if weight is None else weight[part]
-        found: _Part | None = test(len(starts), start, _safe_indexing(X, part), y[part], given)
+        found: _Outcome = test(len(starts), start, _safe_indexing(X, part), y[part], given)
         return found
 
     with ThreadPoolExecutor(n_cores()) as pool:
         yield from pool.map(test_from, starts)
 
 
-def _test_lazy(test: Any, rows: Rows, y: Any, weight: Any) -> list[_Part | None]:
+def _test_lazy(test: Any, rows: Rows, y: Any, weight: Any) -> list[_Outcome]:
     X = rows.X if rows.dataset is None else rows.dataset.X
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     columns = [chunks.ravel() for chunks in delayed_chunks(*arrays.values())]
@@ -262,16 +269,18 @@ def _test_part(
     X: Any,
     y: NDArray[Any],
     weight: Array | None,
-) -> _Part | None:
-    """Score the rows of a part that have a target; None if there are none."""
+) -> _Outcome:
+    """Score the rows of a part whose target is there, and is a class that the model knows."""
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
-    n_missing = int(len(y) - is_known.sum())
-    if n_missing:
+    if steps.is_classifier and y.ndim == 1:
+        is_known &= find_known(steps.last.classes_, y)
+    left_out = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
+    if len(left_out):
         X, y = _safe_indexing(X, is_known), y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
-        return None
+        return None, left_out
     if type(X) is CategoricalBlock:  # which models would make dense
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     scores = np.asarray(compute_scores(steps.last, steps.encode(X)))
@@ -280,7 +289,7 @@ def _test_part(
     groups: dict[str, pd.DataFrame | None] = {}
     times: dict[str, pd.DataFrame] = {}
     if table is None:
-        return _Part(scored, n_missing, groups, times, np.empty(0), None, y, None)
+        return _Part(scored, groups, times, np.empty(0), None, y, None), left_out
     add = partial(_add_up, *steps.compare(y, scores), weight)
     chosen = steps.choose_columns(table.columns)
     for name in table.columns:
@@ -298,7 +307,7 @@ def _test_part(
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
     like, table = _safe_indexing(X, slice(1)), table[chosen].iloc[kept]
-    return _Part(scored, n_missing, groups, times, ranks[kept], table, y[kept], like)
+    return _Part(scored, groups, times, ranks[kept], table, y[kept], like), left_out
 
 
 def _find_groups(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
@@ -326,13 +335,12 @@ def _add_up(
     return pd.DataFrame(sums, index=pd.Index(names))
 
 
-def _join(steps: FittedSteps, names: Sequence[Any], parts: Sequence[_Part]) -> TestedRows:
+def _join(names: Sequence[Any], parts: Sequence[_Part]) -> TestedRows:
     columns = zip(*(part.scored for part in parts), strict=True)
     y, scores, weight = (None if c[0] is None else np.concatenate(c) for c in columns)
     scored = ScoredRows(y, scores, weight)  # type: ignore[arg-type]
-    n_missing = sum(part.n_missing for part in parts)
     if any(part.table is None for part in parts):
-        return TestedRows(scored, len(names), n_missing)
+        return TestedRows(scored)
     groups = {}
     for name in parts[0].groups:
         found = [part.groups.get(name) for part in parts]
@@ -350,7 +358,7 @@ def _join(steps: FittedSteps, names: Sequence[Any], parts: Sequence[_Part]) -> T
         np.concatenate([part.y for part in parts])[kept],
         rebuild,
     )
-    return TestedRows(scored, len(names), n_missing, groups, time, by_hour, sample)
+    return TestedRows(scored, groups=groups, time=time, times=by_hour, sample=sample)
 
 
 # -- rows as tables, and back -------------------------------------------------------------------

@@ -265,3 +265,26 @@ def test_categories_of_a_dataset_are_one_column(table, report, tmp_path):
     results = report(LogisticRegression().fit(dataset), dataset)["results"]
     assert {name for name, _, _ in results["drivers"]["importances"]} == {"km", "country"}
     assert results["groups"]["columns"] == ["country"]
+
+
+def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
+    X, y = table[["km"]], table["country"]
+    model = LogisticRegression().fit(X[y != "FR"], y[y != "FR"])
+    for rows in (X, dd.from_pandas(X, npartitions=3)):
+        results = report(model, rows, y.to_numpy())["results"]
+        assert results["unknown"] == [["FR", (y == "FR").sum()]]
+        assert (results["rows"], results["missing"]) == ((y != "FR").sum(), 0)
+    with pytest.raises(DataError, match=r"y holds \[0, 1\].*Leave out the rows of other classes"):
+        report(model, X, table["late"])
+
+
+def test_a_model_that_is_worse_than_a_constant_is_called_so(model, table, report):
+    assert not report(model, table, table["late"])["results"]["is_useless"]
+    assert report(model, table, 1 - table["late"])["results"]["is_useless"]
+
+
+def test_large_numbers_have_no_exponent(table, report):
+    X, y = table[["km"]], 25_346.0 + 1e4 * (table["noise"] - table["noise"].mean())
+    summary = report(LinearRegression().fit(X, y), X, y)["results"]["summary"]
+    assert "always the mean, 25,350" in summary
+    assert "e+" not in summary
