@@ -56,7 +56,7 @@ def find_results(
         y, scores, weight = scored
         scored = ScoredRows(y[order], scores[order], None if weight is None else weight[order])
     metrics, constant = _compare_with_constant(steps, scored)
-    is_missing, is_useless = pd.isna(tested.left_out), _is_useless(metrics)
+    is_missing, is_worse = pd.isna(tested.left_out), _is_worse(metrics)
     answer = _name_answer(steps, target)
     found: dict[str, Any] = {
         "target": target,
@@ -67,7 +67,7 @@ def find_results(
         "rows": len(scored.y),
         "missing": int(is_missing.sum()),
         "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
-        "is_useless": is_useless,
+        "is_worse": is_worse,
     }
     if scored.y.ndim > 1 or (scored.scores.ndim > 1 and not steps.is_classifier):
         return found  # several targets
@@ -124,7 +124,7 @@ def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list
     return rows, answer
 
 
-def _is_useless(metrics: list[Any]) -> bool:
+def _is_worse(metrics: list[Any]) -> bool:
     """Whether the constant answer has the smaller loss; without a loss, more right answers."""
     behind = {name: own - constant for name, _, own, constant in metrics}
     losses = (_METRICS[name][0] for name in ("log_loss", "rmse"))

@@ -279,8 +279,8 @@ def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
 
 
 def test_a_model_that_is_worse_than_a_constant_is_called_so(model, table, report):
-    assert not report(model, table, table["late"])["results"]["is_useless"]
-    assert report(model, table, 1 - table["late"])["results"]["is_useless"]
+    assert not report(model, table, table["late"])["results"]["is_worse"]
+    assert report(model, table, 1 - table["late"])["results"]["is_worse"]
 
 
 def test_large_numbers_have_no_exponent(table, report):
