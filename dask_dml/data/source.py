@@ -25,6 +25,7 @@ import dask
 import dask.array as da
 import numpy as np
 import scipy.sparse
+from dask.core import get_dependencies
 from dask.delayed import Delayed, delayed
 from dask.optimization import cull
 from numpy.typing import NDArray
@@ -407,6 +408,14 @@ def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Any, Any]:
     # Chunks of an array share its whole graph: merging each graph once saves time.
     graphs = {id(part.dask): part.dask for chunk in chunks for part in chunk}
     return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
+
+
+def find_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Any]:
+    """Return the keys that a task needs; Dask writes tasks as objects or as tuples."""
+    task = graph.get(key)
+    if isinstance(task, tuple):
+        return get_dependencies(graph, key)
+    return getattr(task, "dependencies", ())
 
 
 def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:

@@ -10,7 +10,9 @@ from contextlib import suppress
 
 import dask
 import dask.array as da
+import dask.dataframe as dd
 import numpy as np
+import pandas as pd
 import pytest
 from distributed import Client, LocalCluster, futures_of, wait
 from distributed import Event as ClusterEvent
@@ -77,6 +79,15 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     # Whichever comes first: its work takes too long, or it is seen to be silent.
     seen = {"work-duplicated", "worker-suspected", "worker-evicted"}
     assert seen & set(fitted.faults_["kind"]), fitted.faults_
+
+
+def test_partitions_of_a_persisted_frame_are_made_again(client, problem, descent, same_bits, stop):
+    table = pd.DataFrame(problem.X, columns=[*"abcdef"]).assign(y=problem.three)
+    frame = dd.from_pandas(table, npartitions=8).persist()
+    X, y = frame[[*"abcdef"]], frame["y"]
+    undisturbed = descent().fit(X, y)
+    same_bits(descent(callbacks=[stop]).fit(X, y), undisturbed)
+    client.cancel(futures_of(frame))  # Dask's frames refer to themselves
 
 
 def test_a_worker_that_is_stopped_is_named_with_the_evidence(

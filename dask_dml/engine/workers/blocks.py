@@ -33,6 +33,7 @@ from dask_dml.data.source import (
     RawBlock,
     RowRange,
     find_continuations,
+    find_dependencies,
     make_raw_block,
     merge_graphs,
     read_ahead,
@@ -556,7 +557,7 @@ def find_origin(
         key = pending.pop()
         if key in futures:
             return futures[key]
-        pending.extend(getattr(graph.get(key), "dependencies", ()))
+        pending.extend(find_dependencies(graph, key))
     return None
 
 
@@ -576,7 +577,7 @@ def join_graphs(
             joined |= recipes[key]
         elif key in graph and not type(graph[key]).__module__.startswith("distributed"):
             joined[key] = graph[key]
-            pending.extend(getattr(graph[key], "dependencies", ()))
+            pending.extend(find_dependencies(graph, key))
         else:
             return None
     return joined
