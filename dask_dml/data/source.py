@@ -66,7 +66,7 @@ class RawBlock(NamedTuple):
 BlockLoader = Callable[[], RawBlock]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # slots are slow to pickle, and calls send one range for each block
 class RowRange:
     """A range of rows in a chunk; None as ``stop`` is the end of the chunk."""
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import deepcopy
 from dataclasses import dataclass, fields, is_dataclass
+from functools import cache
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from dask_dml.arrays import Array
@@ -317,8 +318,13 @@ class SumRecord(Sent):
 
 def values_of(record: Any) -> tuple[Any, ...]:
     """Return the fields of a dataclass; others have none."""
-    names = [field.name for field in fields(record)] if is_dataclass(record) else ()
-    return tuple(getattr(record, name) for name in names)
+    kind: type = type(record)
+    return tuple([getattr(record, name) for name in _field_names(kind)])
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else ()
 
 
 def _add(a: Any, b: Any) -> Any:

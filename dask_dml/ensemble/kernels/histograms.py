@@ -25,8 +25,8 @@ _CURVATURE_BITS, _MOST_CURVATURE_BITS = 11, 15
 _SUM_BITS = 31
 _LEAST_LEVELS = 16
 _DRAW = 2.0**-32  # makes numbers from 0 to 1 of 32 random bits
-# Rows whose memory is requested in advance, by those who read whole rows and single bins.
-_ROWS_AHEAD, _BINS_AHEAD = 24, 64
+# Rows whose memory is requested in advance.
+_ROWS_AHEAD = 24
 # Unsigned numbers, since numba lets signed ones count from the end of an array.
 _NONE, _ONE, _TWO, _THREE, _FOUR, _BINS = map(np.uint64, (0, 1, 2, 3, 4, 256))
 
@@ -146,13 +146,8 @@ def add_histograms(
     starts = np.array([256 * c for c in range(n_columns + 1)])
     for c in range(n_narrow, n_columns):
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
-    scratch = np.empty(starts[n_columns], np.int64)
-    places = np.empty(offsets[n_columns], np.int32)
-    for c in range(n_columns):
-        for b in range(offsets[c], offsets[c + 1]):
-            places[b] = starts[c] + b - offsets[c]
+    scratch = np.zeros(starts[n_columns], np.int64)
     for s in range(len(counted)):
-        scratch[:] = 0
         n_added = 0
         for block in range(len(blocks)):
             n_rows = blocks[block, 0]
@@ -163,15 +158,14 @@ def add_histograms(
             first, stop = spans[counted[s], 0, 0], spans[counted[s], 0, 1]
             while first < stop:
                 if n_added == _MOST_ROWS:
-                    _unpack(scratch, places, curvature_bits, sums[s])
-                    scratch[:] = 0
+                    _unpack(scratch, starts, offsets, curvature_bits, sums[s])
                     n_added = 0
                 last = min(first + _MOST_ROWS - n_added, stop)
                 rows = order[first:last]
                 _add_rows(flat, width, packed, curvature_bits, rows, n_narrow, starts, scratch)
                 n_added += last - first
                 first = last
-        _unpack(scratch, places, curvature_bits, sums[s])
+        _unpack(scratch, starts, offsets, curvature_bits, sums[s])
 
 
 @inlined
@@ -223,19 +217,22 @@ def _widen(packed: int, curvature_bits: int) -> Any:
 @inlined
 def _unpack(
     scratch: NDArray[np.int64],
-    places: NDArray[np.int32],
+    starts: NDArray[np.int64],
+    offsets: NDArray[np.int64],
     curvature_bits: int,
     sums: NDArray[np.int32],
 ) -> None:
-    """Add packed numbers to the sums (3, bins) of a node."""
+    """Add packed numbers to the sums (3, bins) of a node, and set them to 0."""
     shift = curvature_bits + 1 + 2 * _COUNT_BITS
     mask = (1 << (curvature_bits + 1 + _COUNT_BITS)) - 1
     gradients, curvatures, counts = sums[0], sums[1], sums[2]
-    for b in range(len(places)):
-        value = scratch[np.uint64(places[b])]
-        gradients[b] += np.int32(value >> shift)
-        curvatures[b] += np.int32((value >> _COUNT_BITS) & mask)
-        counts[b] += np.int32(value & _MOST_ROWS)
+    for c in range(len(starts) - 1):
+        start, offset = np.uint64(starts[c]), np.uint64(offsets[c])
+        for b in range(np.uint64(offsets[c + 1]) - offset):
+            value, scratch[start + b] = scratch[start + b], 0
+            gradients[offset + b] += np.int32(value >> shift)
+            curvatures[offset + b] += np.int32((value >> _COUNT_BITS) & mask)
+            counts[offset + b] += np.int32(value & _MOST_ROWS)
 
 
 @compiled_late(
@@ -277,22 +274,41 @@ def part_rows(
             bins = carray(as_pointer(start_of_column), (n_rows * blocks[block, 6],), np.uint8)
             for group in range(2):
                 start, stop = spans[nodes[i], group, 0], spans[nodes[i], group, 1]
-                left, right = np.uint64(start), _NONE
-                for k in range(start, stop):
-                    coming = np.uint64(order[min(k + _BINS_AHEAD, stop - 1)])
-                    prefetch(bins, np.int64(coming * row_bytes))
-                    row = order[k]
-                    at = np.uint64(row) * row_bytes
-                    b = np.uint64(bins[at])
-                    if is_wide:
-                        b += _BINS * np.uint64(bins[at + column_bytes])
-                    goes_left = np.uint64(rule[b])
-                    # Written to both places, of which one is kept: a branch would be mispredicted.
-                    order[left] = row
-                    scratch[right] = row
-                    left += goes_left
-                    right += _ONE - goes_left
-                middle = np.int64(left)
-                order[middle:stop] = scratch[: np.int64(right)]
+                rows = order[start:stop]
+                if is_wide:  # a loop of its own, so that the usual one has no branch
+                    middle = start + _part(rows, bins, row_bytes, column_bytes, rule, scratch)
+                else:
+                    middle = start + _part(rows, bins, row_bytes, _NONE, rule, scratch)
                 spans[child, group, 0], spans[child, group, 1] = start, middle
                 spans[child + 1, group, 0], spans[child + 1, group, 1] = middle, stop
+
+
+@inlined
+def _part(
+    rows: NDArray[np.int32],
+    bins: NDArray[np.uint8],
+    row_bytes: np.uint64,
+    high_offset: np.uint64,
+    rule: NDArray[np.uint8],
+    scratch: NDArray[np.int32],
+) -> Any:
+    """Move the rows that go left before the others, and return their number.
+
+    Bins of two bytes have the second one ``high_offset`` bytes later; for others this is 0.
+    """
+    left, right = _NONE, _NONE
+    for k in range(len(rows)):
+        row = rows[k]
+        at = np.uint64(row) * row_bytes
+        b = np.uint64(bins[at])
+        if high_offset:
+            b += _BINS * np.uint64(bins[at + high_offset])
+        goes_left = np.uint64(rule[b])
+        # Written to both places, of which one is kept: a branch would be mispredicted.
+        rows[left] = row
+        scratch[right] = row
+        left += goes_left
+        right += _ONE - goes_left
+    for k in range(right):  # numba takes several times as long to copy a slice
+        rows[left + np.uint64(k)] = scratch[k]
+    return np.int64(left)

@@ -17,7 +17,7 @@ def add_values(
     """Add a value to the scores (n,) of the rows ``order[start:stop]`` of each span."""
     for s in range(len(spans)):
         for k in range(spans[s, 0], spans[s, 1]):
-            scores[np.uint64(order[k])] += values[s]
+            scores[np.uint64(order[np.uint64(k)])] += values[s]
 
 
 @compiled_late(read_only(1, np.uint8), changed(1, types.int32))
@@ -65,21 +65,24 @@ def keep_derivatives(
     n_outputs, kept = len(gradient), memory.view(np.float32)
     for t in range(len(memory)):
         member, k = t // n_outputs, t % n_outputs
-        most_g, most_h, total_g, total_h, part_h = 0.0, 0.0, 0.0, 0.0, 0.0
+        own, drawn = kept[t, 2 * start :], draws[member, start:]
+        # Two loops, of which the first is compiled to vector instructions.
         for i in range(len(loss)):
-            row = start + i
-            w = np.float64(draws[member, row])
+            w = np.float64(drawn[i])
             if len(weight) > 0:
                 w *= weight[i]
             h = curvature[k, i]
             if len(coupling) > 0:
                 h -= coupling[k, i] * coupling[k, i]
-            own_g, own_h = np.float32(w * gradient[k, i]), np.float32(w * h)
-            kept[t, 2 * row], kept[t, 2 * row + 1] = own_g, own_h
-            size_g, size_h = np.float64(abs(own_g)), np.float64(own_h)
-            most_g, most_h = max(most_g, size_g), max(most_h, size_h)
+            own[2 * i], own[2 * i + 1] = w * gradient[k, i], w * h
+        most_g, most_h, total_g, total_h, part_h = 0.0, 0.0, 0.0, 0.0, 0.0
+        for i in range(len(loss)):
+            size_g, size_h = np.float64(abs(own[2 * i])), np.float64(own[2 * i + 1])
+            part = size_h - np.floor(size_h)
+            most_g = size_g if size_g > most_g else most_g
+            most_h = size_h if size_h > most_h else most_h
+            part_h = part if part > part_h else part_h
             total_g, total_h = total_g + size_g, total_h + size_h
-            part_h = max(part_h, size_h - np.floor(size_h))
         measures[t, 0, 0] = max(measures[t, 0, 0], most_g)
         measures[t, 0, 1] = max(measures[t, 0, 1], most_h)
         measures[t, 1, 0] += total_g
@@ -95,7 +98,7 @@ def add_losses(
     total, weights, own_total, own_weights = 0.0, 0.0, 0.0, 0.0
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
-        if is_held_out[start + i]:
+        if is_held_out[np.uint64(start + i)]:
             own_total += w * loss[i]
             own_weights += w
         else:

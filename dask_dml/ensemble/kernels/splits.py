@@ -72,10 +72,9 @@ def find_splits(
     found = np.empty(most_bins)
     for s in range(len(gains)):
         place = places[s // 2, s % 2]
-        if s % 2 == 0:
-            sums[place] = counted[s // 2]
-        else:
-            sums[place] -= counted[s // 2]
+        kept, new = sums[place].ravel(), counted[s // 2].ravel()
+        for b in range(len(kept)):  # numba takes several times as long for whole arrays
+            kept[b] = kept[b] - new[b] if s % 2 else new[b]
         g_sums, h_sums, n_sums = sums[place, 0], sums[place, 1], sums[place, 2]
         node[0] = g_sums[: offsets[1]].sum() * settings[0]
         node[1] = h_sums[: offsets[1]].sum() * settings[1]
@@ -109,13 +108,17 @@ def find_splits(
                 if missing_left:
                     g, h, n = g_sums[start], h_sums[start], n_missing
                 for b in range(1, size):
-                    g = np.int32(g + g_sums[start + b])
-                    h = np.int32(h + h_sums[start + b])
-                    n = np.int32(n + n_sums[start + b])
-                    g_below[b], h_below[b], n_below[b] = g, h, n
+                    # Unsigned, since numba lets signed numbers count from the end of an array.
+                    at, below = np.uint64(start + b), np.uint64(b)
+                    g = np.int32(g + g_sums[at])
+                    h = np.int32(h + h_sums[at])
+                    n = np.int32(n + n_sums[at])
+                    g_below[below], h_below[below], n_below[below] = g, h, n
                 _find_gains(
                     g_below, h_below, n_below, size, node, limits, settings, direction[c], found
                 )
+                if not _count_larger(found, size, gains[s]):
+                    continue
                 best = 0
                 for b in range(1, size):
                     if found[b] > gains[s]:
@@ -172,6 +175,15 @@ def _find_gains(
         gain = gain if h >= least_h else 0.0
         gain = gain if H - h >= least_h else 0.0
         found[b] = gain if direction * (right - left) >= 0.0 else 0.0
+
+
+@inlined
+def _count_larger(found: Array, size: int, least: float) -> int:
+    """Count the gains above a least one, which takes much less time than finding the largest."""
+    n_larger = 0
+    for b in range(size):
+        n_larger += found[b] > least
+    return n_larger
 
 
 @inlined
