@@ -187,7 +187,10 @@ class PeakMemory(threading.Thread):
 
     def run(self) -> None:
         while not self._over.wait(0.01):
-            now = [process.memory_info().rss for process in self._processes]
+            try:
+                now = [process.memory_info().rss for process in self._processes]
+            except psutil.NoSuchProcess:
+                return
             self.peak = [max(pair) for pair in zip(self.peak, now, strict=True)]
 
 

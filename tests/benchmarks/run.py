@@ -25,8 +25,10 @@ import growth
 import layouts
 import parquet
 import recovery
+import reports
 import scaling
 import streaming
+import tree_workers
 import trees
 import waiting
 from comparison import Comparison
@@ -58,7 +60,9 @@ def main() -> int:
         parquet,
         dashboard,
         trees,
+        tree_workers,
         components,
+        reports,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}

@@ -155,6 +155,8 @@ def grow_in_turns(work: Work, folder: Path, python: str) -> tuple[Run, dict[str,
             say(f"  ours: {ours.seconds[-1]:.3g} s")
             for peer, process in list(processes.items()):
                 run = others[peer]
+                if peer in ON_DASK and _is_far_behind(run, [others[each] for each in ON_DASK]):
+                    continue
                 try:
                     run.seconds.append(process.fit(LIMIT_S)["seconds"])
                     say(f"  {peer}: {run.seconds[-1]:.3g} s")
@@ -167,6 +169,11 @@ def grow_in_turns(work: Work, folder: Path, python: str) -> tuple[Run, dict[str,
         with np.load(folder / f"{peer}.npz") as found:
             others[peer].probability = found["probability"]
     return ours, others
+
+
+def _is_far_behind(run: Run, runs: list[Run]) -> bool:
+    """Whether a program took twice as long as the fastest, so that it needs no further turns."""
+    return bool(run.seconds) and run.median_s > 2.0 * min(each.median_s for each in runs)
 
 
 def bench_trees(work: Work, scale: float, python: str) -> Part:
@@ -215,7 +222,7 @@ def _compare_times(
     if not best.seconds:
         missing = "; ".join(f"{run.program}: {run.remark}" for run in others)
         return Figure(what, math.nan, "x", target, missing)
-    ratios = [a / b for a, b in zip(ours.seconds, best.seconds, strict=True)]
+    ratios = [a / b for a, b in zip(ours.seconds, best.seconds, strict=False)]
     detail = f"{ours.median_s:.3g} s against {best.median_s:.3g} s of {best.program}{remark}"
     return Figure(what, statistics.median(ratios), "x", target, detail)
 
