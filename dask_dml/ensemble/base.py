@@ -18,12 +18,12 @@ from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_monotonic_cst, check_is_fitted
 
 from dask_dml.arrays import Array
+from dask_dml.data.columns.levels import FrameLevels, find_categories, find_table
 from dask_dml.data.ingest.rows import compute_columns
 from dask_dml.data.source import ArraySource, Source
 from dask_dml.engine.query import Block
 from dask_dml.engine.survey import Survey, SurveyQuery, TargetEncoder, TargetKind
 from dask_dml.ensemble.binning import Binner, SampledRows, SampleRows, bin_source
-from dask_dml.ensemble.categories import FrameLevels, find_categories
 from dask_dml.ensemble.explaining import (
     find_expected_scores,
     find_shapley_values,
@@ -62,8 +62,8 @@ class TreeEstimator(RunParameters, Estimator):
         Most groups of values of a number, up to 255.
     categorical_features : "from_dtype", array-like of bool, int or str, or None
         Columns whose values are categories, as a mask, by number or by name. By default, these are
-        the columns of type category in a DataFrame. They may have up to 65,535 levels. Levels that
-        the fit has not seen count as missing.
+        the columns of type category in a DataFrame, and the categories of a dataset. They may have
+        up to 65,535 levels. Levels that the fit has not seen count as missing.
     monotonic_cst : array-like of int of shape (p,), dict or None
         1 where predictions may only rise with a column, -1 where they may only fall, and otherwise
         0; a dict has the names of columns. Not for more than two classes.
@@ -208,18 +208,19 @@ class TreeEstimator(RunParameters, Estimator):
     ) -> tuple[EnsembleState, Survey]:
         first = self._find_earlier()
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
+        table = find_table(rows.X)
         if first is None:
-            self.is_categorical_ = find_categories(rows, self.categorical_features)
-            self._levels = FrameLevels.learn(rows.X, self.is_categorical_)
+            self.is_categorical_ = find_categories(table, rows.names, self.categorical_features)
+            self._levels = FrameLevels.learn(table, self.is_categorical_)
         else:
-            self._check_names(rows.X)
+            self._check_names(table)
         raw = replace(rows, X=self._levels.encode(rows.X)).source(self)
         if first is None:
             first = Ensemble(self._learn_bins(raw, seed), Trees.none(), np.empty(0))
         n_columns = len(first.binner.columns)
-        self._set_columns(rows, n_columns)
+        self._set_columns(Rows(table), n_columns)
         self._check_width(len(raw.feature_names))
-        with self._open_run(BlockRows(rows.X, blocks=bin_source(raw, first.binner))) as opened:
+        with self._open_run(BlockRows(table, blocks=bin_source(raw, first.binner))) as opened:
             if not opened.executor.is_resident:
                 gigabytes = sum(opened.source.block_nbytes) / 1e9
                 raise IncompatibleError(
@@ -290,6 +291,10 @@ class TreeEstimator(RunParameters, Estimator):
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
         if isinstance(X, Rows):
             return X  # opened before
+        check_is_fitted(self)
+        X = open_rows(X).X
+        if self._levels.has_indicators(X):  # these get the names of the fit when they are joined
+            return super()._open_rows(self._levels.encode(X), y, sample_weight)
         rows = super()._open_rows(X, y, sample_weight)
         return replace(rows, X=self._levels.encode(rows.X))
 

@@ -78,7 +78,7 @@ class VotingRows(GrowingRows):
         keep_derivatives(w, gradient, one, none, w, draws, 0, self._memory, measures)
         self._is_packed = False
         sums = [[(loss * w)[is_voted].sum(), 0.0], [w[is_voted].sum(), 0.0]]
-        return LossSums(np.array(sums), measures)
+        return LossSums(np.array(sums), measures, float((w * gradient**2).sum()))
 
 
 @with_parameters
@@ -125,7 +125,7 @@ class BaseForest(TreeEstimator):
     max_features: Any = 1.0
     bootstrap: bool = True
     max_samples: Any = None
-    oob_score: Any = no_effect(False)
+    oob_score: bool = no_effect(False)
     n_jobs: Any = no_effect(None)
 
     _fitted_numbers = ("n_iter", "n_passes", "oob_score")
@@ -154,9 +154,10 @@ class BaseForest(TreeEstimator):
         # Predictions are sums over trees, as in boosting.
         trees = replace(state.trees, values=state.trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
-        # Accuracy or R2. Labels have no variance, and their loss is the share of mistakes.
-        mean = survey.target_moment1 / survey.weight
-        variance = survey.target_moment2 / survey.weight - mean**2
+        variance = 1.0  # the loss of classes is the share of mistakes
+        if state.found is not None and not is_classifier(self):
+            shift = survey.target_moment1 / survey.weight - state.baseline[0]
+            variance = state.found.scatter / survey.weight - shift**2
         self.oob_score_ = 1.0 - state.value / (variance if variance > 0.0 else 1.0)
         return self
 
@@ -263,6 +264,11 @@ class RandomForestClassifier(BaseForest, TreeClassifier):
     @property
     def _link(self) -> Link:
         return "share"
+
+    def predict_log_proba(self, X: Any) -> Any:
+        """Return the logarithms of the probabilities of the classes for rows (n, K)."""
+        with np.errstate(divide="ignore"):
+            return np.log(self.predict_proba(X))
 
 
 @with_parameters

@@ -328,6 +328,8 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
     loss: Literal["log_loss"] = field(default="log_loss", kw_only=False)
 
+    _has_log_odds = True
+
     @property
     def _link(self) -> Link:
         return "logit"
@@ -339,9 +341,17 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     def decision_function(self, X: Any) -> Any:
         """Return the scores of rows (n,), or (n, K) for K > 2 classes."""
         check_is_fitted(self)
+        return self._map_scores(X, *self._decisions())
+
+    def _decisions(self) -> tuple[Callable[[Array], Any], Any, int]:
         if len(self.classes_) <= 2:
-            return self._map_scores(X, partial(np.squeeze, axis=1), np.float64)
-        return self._map_scores(X, np.asarray, np.float64, len(self.classes_))
+            return partial(np.squeeze, axis=1), np.float64, 0
+        return np.asarray, np.float64, len(self.classes_)
+
+    def staged_decision_function(self, X: Any) -> Iterator[Any]:
+        """Yield the result of `decision_function` after each iteration."""
+        check_is_fitted(self)
+        yield from self._map_stages(X, *self._decisions())
 
     def staged_predict_proba(self, X: Any) -> Iterator[Any]:
         """Yield the result of `predict_proba` after each iteration."""

@@ -76,11 +76,12 @@ class LossSums:
 
     losses: Array  # shape (2, 2)
     measures: Array  # shape (trees, 3, 2)
+    scatter: float = 0.0  # forests only: weighted squares of the target less the baseline
 
     def __add__(self, other: Self) -> Self:
         measures = np.maximum(self.measures, other.measures)
         measures[:, 1] = self.measures[:, 1] + other.measures[:, 1]
-        return type(self)(self.losses + other.losses, measures)
+        return type(self)(self.losses + other.losses, measures, self.scatter + other.scatter)
 
     @property
     def nbytes(self) -> int:

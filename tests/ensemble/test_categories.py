@@ -12,6 +12,7 @@ import scipy.sparse
 from sklearn import ensemble as sklearn_ensemble
 from sklearn.metrics import log_loss
 
+import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError
 
@@ -165,3 +166,34 @@ def test_sparse_rows_give_the_trees_of_dense_ones():
     ours = HistGradientBoostingRegressor(max_iter=10).fit(X, y)
     dense = HistGradientBoostingRegressor(max_iter=10).fit(X.toarray(), y)
     np.testing.assert_array_equal(ours.predict(X), dense.predict(X.toarray()))
+
+
+@pytest.fixture
+def stored_shops(tmp_path):
+    """A table with many shops, and the same as a dataset."""
+    rng = np.random.default_rng(0)
+    shop, x = rng.integers(300, size=6_000), rng.normal(size=6_000).astype(np.float32)
+    table = pd.DataFrame({"x": x, "shop": [f"<={number:03}" for number in shop]})
+    table["y"] = rng.normal(size=300)[shop] + x
+    dataset = dml.ingest(table, tmp_path / "shops.zarr", target="y", categorical=["shop"])
+    return table.astype({"shop": "category"}), dataset
+
+
+def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
+    table, dataset = stored_shops
+    X, y = table[["x", "shop"]], table["y"]
+    expected = HistGradientBoostingRegressor(**SETTINGS).fit(X, y).predict(X)
+    model = HistGradientBoostingRegressor(**SETTINGS).fit(dataset)
+    assert [*model.feature_names_in_] == ["x", "shop"]
+    np.testing.assert_allclose(model.predict(dataset).compute(), expected, atol=1e-5)
+    np.testing.assert_allclose(model.predict(X), expected, atol=1e-5)
+    assert model.score(dataset[:3_000]) == pytest.approx(model.score(X[:3_000], y[:3_000]))
+    dml.write_report(model, tmp_path / "report.html", dataset)
+    assert HistGradientBoostingRegressor(**SETTINGS).fit(dataset[::2]).n_features_in_ == 2
+
+
+def test_codes_in_place_of_categories_are_refused(stored_shops):
+    table, _ = stored_shops
+    model = HistGradientBoostingRegressor(max_iter=2).fit(table[["x", "shop"]], table["y"])
+    with pytest.raises(DataError, match="give the categories themselves, and not their codes"):
+        model.predict(table[["x"]].assign(shop=table["shop"].cat.codes))

@@ -159,3 +159,9 @@ def test_targets_without_information():
 def test_wrong_arguments_are_named(arguments, message):
     with pytest.raises(ValueError, match=message):
         RandomForestRegressor(**arguments).fit([[1.0]], [1.0])
+
+
+def test_the_out_of_bag_score_does_not_depend_on_the_mean_of_the_target():
+    X = np.random.default_rng(0).normal(size=(1_000, 3))
+    near, far = (RandomForestRegressor(10).fit(X, X[:, 0] + mean).oob_score_ for mean in (0, 1.7e9))
+    assert far == pytest.approx(near, abs=0.01)

@@ -223,3 +223,11 @@ def test_a_rare_class_does_not_make_the_fit_diverge():
     found = model.fit(X[:10_000], y[:10_000]).predict_proba(X[10_000:])
     assert np.all(np.diff(model.history_["objective"]) < 0.0)
     assert log_loss(y[10_000:], found) < 1.5 * log_loss(y[10_000:], np.full(10_000, y.mean()))
+
+
+@pytest.mark.parametrize("n_classes", [2, 3])
+def test_the_last_stage_has_the_scores_of_the_model(n_classes):
+    X, _ = draw_rows(300, 0)
+    model = HistGradientBoostingClassifier(max_iter=3).fit(X, np.arange(300) % n_classes)
+    *_, last = model.staged_decision_function(X)
+    np.testing.assert_allclose(last, model.decision_function(X))
