@@ -49,6 +49,7 @@ _DEFAULTS = ("deprecated", "warn")
 # every value, or with those that stand before the advice for others.
 _FORMER: dict[str, tuple[list[Any], str] | None] = {
     "C": ([math.inf], "use alpha, such as Ridge(alpha=1 / (2 * C))"),
+    "aggressiveness": ([3], "use factor"),
     "blockwise": None,
     "cache_cv": None,
     "class_weight": ([None], "give sample_weight to fit"),
@@ -60,6 +61,8 @@ _FORMER: dict[str, tuple[list[Any], str] | None] = {
     "init_max_iter": None,
     "intercept_scaling": None,
     "multi_class": None,
+    "n_initial_iter": ([None], "min_resources is the number of rows that candidates begin with"),
+    "n_initial_parameters": ([], "use n_candidates"),
     "n_jobs": None,
     "oversampling_factor": None,
     "penalty": ([None], "Ridge and PoissonRegression have the penalty 'l2', and Lasso 'l1'"),

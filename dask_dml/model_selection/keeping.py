@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import pickle
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
@@ -21,6 +20,7 @@ from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
 from numpy.typing import NDArray
+from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
 
 from dask_dml.data.ingest.rows import (
     find_chunk_sizes,
@@ -44,7 +44,6 @@ logger = logging.getLogger(__name__)
 # Share of the memory that kept rows may fill. Fits need as much again for transformed rows.
 _KEPT_SHARE = 0.25
 _KIND = {"kind": "result", "version": __version__}
-_ADDRESS = re.compile(" at 0x[0-9a-f]+")
 
 
 @contextmanager
@@ -99,8 +98,12 @@ def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> float:
     is_dense = type(values._meta) is np.ndarray and values.dtype != object
     if is_dense and not np.isnan(values.nbytes):
         return float(values.nbytes)
-    (nbytes,) = run([delayed(sizeof)(parts.flat[parts.size // 2])], is_local=False)
+    (nbytes,) = run([delayed(_measure_nbytes)(parts.flat[parts.size // 2])], is_local=False)
     return float(nbytes * parts.size)
+
+
+def _measure_nbytes(part: Any) -> int:
+    return int(sizeof(part))  # Dask's `sizeof` itself cannot be sent with a task
 
 
 def _collect(like: Any, parts: NDArray[Any]) -> Any:
@@ -201,8 +204,7 @@ class Results:
 
     def _find(self, fit: Sequence[Any]) -> Place:
         """Return the place of a fit's result, which is the same in every process."""
-        known = [v if isinstance(v, np.ndarray) else _ADDRESS.sub("", repr(v)) for v in fit]
-        return self._place.at(f"fit-{tokenize(self._rows, *known)}")
+        return self._place.at(f"fit-{tokenize(self._rows, _describe(fit))}")
 
     def read(self, fit: Sequence[Any]) -> Any:
         """Return the result of a fit, given all that it depends on; None if there is none."""
@@ -216,3 +218,20 @@ class Results:
         """Keep the result of a fit."""
         text = json.dumps(result, default=np.generic.item).encode()
         save_arrays(self._find(fit), {"record": np.frombuffer(text, np.uint8)}, _KIND, True)
+
+
+def _describe(value: Any) -> Any:
+    """Replace estimators and classes by their names, and scorers by their attributes.
+
+    Parameters of estimators are listed apart. Dask tells functions apart by their code.
+    """
+    if isinstance(value, dict):
+        return {name: _describe(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_describe, value)]
+    if isinstance(value, _BaseScorer):
+        return _describe([value._score_func, value._sign, value._kwargs, value._response_method])
+    if isinstance(value, _PassthroughScorer):
+        return "score"
+    kind = value if isinstance(value, type) else type(value)
+    return repr(kind) if kind is value or hasattr(value, "get_params") else value

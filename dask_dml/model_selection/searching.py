@@ -33,6 +33,7 @@ from dask_dml.parameters import (
     with_parameters,
     wrong_argument,
 )
+from dask_dml.rows import open_rows
 
 # Hyperband's first models learn from at least this many rows.
 _LEAST_ROWS = 100
@@ -166,6 +167,10 @@ class HalvingRandomSearchCV(
     return_train_score: bool = True
     random_state: Any = None
 
+    def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
+        """Search for the best parameters. ``classes`` are those of y, and need not be given."""
+        return super().fit(X, y, **params)
+
 
 SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # its name in dask-ml
 
@@ -277,9 +282,10 @@ def cross_val_predict(
     """
     settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
     with keep_rows(X, y) as (features, target), warned_once():
-        fits = sklearn.model_selection.cross_validate(
-            estimator, features, target, scoring=_skip_scoring, **settings, **options
-        )
+        with parallel_config(require="sharedmem" if open_rows(features).is_lazy else None):
+            fits = sklearn.model_selection.cross_validate(
+                estimator, features, target, scoring=_skip_scoring, **settings, **options
+            )
         tests = fits["indices"]["test"]
         if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(features))):
             raise ValueError("cross_val_predict(cv=...) must have each row in one test set")

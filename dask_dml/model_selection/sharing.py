@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 from joblib import parallel_config, register_parallel_backend
 from joblib.parallel import ParallelBackendBase, get_active_backend
+from numpy.typing import NDArray
 from sklearn.base import clone
 from sklearn.metrics import get_scorer
 from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
@@ -43,6 +44,12 @@ from dask_dml.rows import open_rows
 _N_JOBS = 1000
 # Parameters by which linear models may differ that are fitted together.
 _PENALTIES = ("C", "alpha", "l1_ratio")
+
+
+def number_rows(rows: Any) -> NDArray[np.intp]:
+    """Return the numbers of the rows on one side of a split, which may be given as a mask."""
+    rows = np.asarray(rows)
+    return np.flatnonzero(rows) if rows.dtype == bool else rows
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,7 +79,7 @@ class _Fit:
     @property
     def split(self) -> Split:
         """Numbers of the rows to train and to test on."""
-        train, test = np.asarray(self.options["train"]), np.asarray(self.options["test"])
+        train, test = number_rows(self.options["train"]), number_rows(self.options["test"])
         if open_rows(self.X).is_lazy:  # so that each partition is read once
             train, test = np.sort(train), np.sort(test)
         return train, test
@@ -197,7 +204,11 @@ class SharedPasses(ParallelBackendBase):
 
     def _run_separately(self, fits: Mapping[_Job, _Fit]) -> None:
         left = [job for job in fits if job.results is None]
-        run = Parallel(self._n_jobs, return_as="generator")
+        # Other processes have no client, and would get copies of the rows that are kept here.
+        is_lazy = any(open_rows(fits[job].X).is_lazy for job in left)
+        run = Parallel(
+            self._n_jobs, return_as="generator", require="sharedmem" if is_lazy else None
+        )
         self._finish(left, run(delayed(_Fit.run)(fits[job]) for job in left))
 
     def _finish(self, jobs: Sequence[_Job], results: Any) -> None:

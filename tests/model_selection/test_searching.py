@@ -17,8 +17,10 @@ from dask import delayed
 from joblib import parallel_config
 from scipy.stats import loguniform, randint
 from sklearn.base import BaseEstimator, TransformerMixin
+from sklearn.metrics import make_scorer
 from sklearn.model_selection import KFold, ShuffleSplit
 from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer
 from sklearn.tree import DecisionTreeClassifier
 
 from dask_dml.errors import DataError, IncompatibleError
@@ -248,3 +250,22 @@ def test_an_error_of_all_fits_is_raised_itself():
     search = GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2)
     with pytest.raises(DataError, match=r"^(?!.*fits failed).*'b'"):
         search.fit(X, [0, 1, 0, 1])
+
+
+def test_a_checkpoint_tells_functions_apart(rows, tmp_path):
+    pipeline = make_pipeline(FunctionTransformer(), sk.Ridge())
+    grid = {"functiontransformer__func": [lambda X: X * 0.0, lambda X: X]}
+    search = GridSearchCV(pipeline, grid, cv=2, checkpoint=tmp_path)
+    first, again = (search.fit(*rows).cv_results_["mean_test_score"] for _ in range(2))
+    assert first[0] < first[1]
+    np.testing.assert_array_equal(again, first)
+    for value in (1.0, 2.0):
+        scoring = make_scorer(lambda y, predicted, value=value: value)
+        assert search.set_params(scoring=scoring).fit(*rows).best_score_ == value
+
+
+def test_splits_may_be_masks(rows):
+    is_early = np.arange(N_ROWS) < 500
+    settings = {"param_grid": {"alpha": [0.1, 1e3]}, "cv": [(is_early, ~is_early)]}
+    found = GridSearchCV(Ridge(), **settings).fit(*rows)
+    assert_same_results(found, theirs.GridSearchCV(sk.Ridge(), **settings).fit(*rows))

@@ -15,7 +15,7 @@ from support.clusters import wait_until
 
 from dask_dml.chaos import compare
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.model_selection import GridSearchCV, keeping
+from dask_dml.model_selection import GridSearchCV, cross_val_predict, keeping
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
@@ -75,3 +75,11 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     assert len([*tmp_path.iterdir()]) <= 8 + 1  # one part of a frame is read for its size
     assert seen[-1] == 2 * 8
     wait_until(lambda: not any(client.run(find_files).values()), "the files are removed")
+
+
+@pytest.mark.usefixtures("client")
+def test_several_jobs_share_the_rows_that_workers_keep():
+    X = da.random.default_rng(0).normal(size=(2_000, 5), chunks=(500, 5))
+    search = GridSearchCV(GaussianNB(), {"var_smoothing": [1e-9, 1.0]}, cv=2, n_jobs=2)
+    assert search.fit(X, X[:, 0] > 0).best_score_ > 0.8
+    assert cross_val_predict(GaussianNB(), X, X[:, 0] > 0, cv=2, n_jobs=2).shape == (2_000,)
