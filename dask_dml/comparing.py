@@ -19,8 +19,9 @@ from dask_dml.data.ingest.rows import compute_known_columns
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.model_selection.keeping import keep_rows
+from dask_dml.model_selection.sharing import number_rows
 from dask_dml.report.metrics import find_known
-from dask_dml.rows import open_rows
+from dask_dml.rows import open_rows, take_target
 from dask_dml.wrappers import ParallelPostFit
 
 
@@ -39,8 +40,8 @@ def compare_models(
         other packages learn in this process, to which lazy rows are brought.
     X : array-like, dask array, DataFrame, dask DataFrame, Dataset, path or URL
         Rows of shape (n, p).
-    y : array-like of shape (n,), optional
-        Their targets; left out with a dataset, which brings its own.
+    y : array-like of shape (n,) or str, optional
+        Their target, or its column in X; left out with a dataset, which brings its own.
     cv : int, splitter or iterable of (train, test)
         Number of folds, or a splitter of `dask_dml.model_selection`, such as ``TimeSeriesSplit()``
         if the models are to predict what comes later. Folds of a number are neighbouring rows, with
@@ -91,7 +92,7 @@ def compare_models(
     Name: accuracy, dtype: float64
     """
     is_of_classes = _check_models(models)
-    with keep_rows(X, y) as (features, target):
+    with keep_rows(*take_target(X, y)) as (features, target):
         return _compare(models, features, target, cv, is_of_classes)
 
 
@@ -101,7 +102,7 @@ def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.Da
     target, _ = rows.target_and_weight(next(iter(models.values())))
     labels = compute_known_columns(y=target)["y"]
     splits = [
-        (np.sort(train), np.sort(test))  # so that each partition of lazy rows is read once
+        (np.sort(number_rows(train)), np.sort(number_rows(test)))  # each partition is read once
         for train, test in check_cv(cv, labels, classifier=is_of_classes).split(labels, labels)
     ]
     if is_of_classes:

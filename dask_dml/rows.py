@@ -93,6 +93,16 @@ def open_rows(
     return Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
 
 
+def take_target(X: Any, y: Any) -> tuple[Any, Any]:
+    """Open a table, which may be in files, and take the target out of it if y names a column."""
+    X = open_rows(X, reads_files=True).X
+    if not (isinstance(y, str) and hasattr(X, "columns")):
+        return X, y
+    if y not in X.columns:
+        raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
+    return X.drop(columns=y), X[y]
+
+
 def _is_dataset(X: Any) -> bool:
     # Encoded tables are from the same package, and have ``columns``.
     return type(X).__module__.startswith("dask_dml.data.") and hasattr(X, "feature_names")

@@ -138,3 +138,12 @@ def test_a_class_of_one_row_does_not_count():
     with pytest.warns(UserWarning, match=r"1 test rows do not count.*\['odd'\]"):
         found = dml.compare_models({"linear": LogisticRegression()}, X, y)
     assert found["accuracy"]["linear"] == 1.0
+
+
+def test_folds_may_be_masks_and_the_target_a_name():
+    table = pd.DataFrame({"x": np.arange(100.0), "y": np.arange(100.0) ** 2})
+    is_early, models = table["x"].to_numpy() < 30, {"linear": Ridge()}
+    found = dml.compare_models(models, table, "y", cv=[(is_early, ~is_early)])
+    numbers = [(np.arange(30), np.arange(30, 100))]
+    expected = dml.compare_models(models, table[["x"]], table["y"], cv=numbers)
+    assert found["rmse"]["linear"] == expected["rmse"]["linear"]

@@ -10,12 +10,18 @@ import numpy as np
 import pandas as pd
 import pytest
 import sklearn.metrics
+from sklearn.base import clone
+from sklearn.ensemble import AdaBoostClassifier
+from sklearn.model_selection import FixedThresholdClassifier
 from sklearn.naive_bayes import GaussianNB
 
 import dask_dml as dml
 from dask_dml import metrics
-from dask_dml.errors import DataError
-from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
+from dask_dml.cluster import KMeans
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge, SGDClassifier
+from dask_dml.model_selection import GridSearchCV
+from dask_dml.wrappers import ParallelPostFit
 
 CLASSIFIERS = [
     "accuracy_score", "balanced_accuracy_score", "confusion_matrix", "f1_score",
@@ -177,3 +183,38 @@ def test_a_score_says_which_row_of_all_has_no_target():
     y[37] = np.nan
     with pytest.raises(DataError, match="1 of 20 rows of block 1, first at row 37"):
         model.score(da.from_array(X, chunks=(20, 1)), da.from_array(y, chunks=20))
+
+
+@pytest.mark.parametrize("n_classes", [2, 3])
+@pytest.mark.parametrize(
+    "model",
+    [
+        SGDClassifier("modified_huber", max_iter=3, tol=None),
+        ParallelPostFit(AdaBoostClassifier(n_estimators=5)),
+        GridSearchCV(AdaBoostClassifier(), {"n_estimators": [5]}, cv=2),
+    ],
+    ids=lambda model: type(model).__name__,
+)
+def test_the_log_loss_is_that_of_the_probabilities(model, n_classes):
+    X = np.random.default_rng(0).normal(size=(300, 2))
+    y = np.digitize(X[:, 0] + np.sin(50 * X[:, 1]), [0.0, 1.0][: n_classes - 1])
+    model = clone(model).fit(X, y)
+    expected = sklearn.metrics.log_loss(y, model.predict_proba(X))
+    assert metrics.evaluate(model, X, y[:, None])["log_loss"] == pytest.approx(expected)
+
+
+def test_answers_are_those_of_the_model(tmp_path):
+    X = np.random.default_rng(0).normal(size=(300, 2))
+    y = X[:, 0] + np.sin(50 * X[:, 1]) > 0.0
+    model = FixedThresholdClassifier(GaussianNB(), threshold=0.1).fit(X, y)
+    assert metrics.evaluate(model, X, y)["accuracy"] == pytest.approx(model.score(X, y))
+    dml.write_report(model, tmp_path / "report.html", X, y)
+    assert f"right for {100 * model.score(X, y):.1f} %" in (tmp_path / "report.html").read_text()
+
+
+def test_models_without_predictions_to_measure_are_refused():
+    X, y = np.arange(20.0)[:, None], np.zeros(20)
+    with pytest.raises(IncompatibleError, match="neither a classifier nor a regressor"):
+        metrics.evaluate(KMeans(2).fit(X), X, y)
+    with pytest.raises(DataError, match="fit it on rows of at least two classes"):
+        metrics.evaluate(GaussianNB().fit(X, y), X, y)

@@ -81,3 +81,12 @@ def test_the_silhouette_of_lazy_rows_is_that_of_a_sample():
     ]
     assert some[0] == some[1] != some[2]
     assert some[0] == pytest.approx(whole, abs=0.1)
+
+
+def test_blocks_may_have_no_rows():
+    X = np.random.default_rng(0).normal(size=(10, 2))
+    lazy = da.from_array(X, chunks=((4, 0, 6), 2))
+    expected = pairwise.pairwise_distances(X, X[:3])
+    np.testing.assert_allclose(metrics.pairwise_distances(lazy, X[:3]), expected, atol=1e-7)
+    nearest, _ = metrics.pairwise_distances_argmin_min(lazy, X[:3])
+    np.testing.assert_array_equal(nearest, expected.argmin(axis=1))

@@ -16,8 +16,9 @@ from dask_dml.dashboard.page import Board, fill_page
 from dask_dml.data.ingest.columns import default_names
 from dask_dml.errors import DataError
 from dask_dml.files import refuse_url, written_beside
+from dask_dml.metrics import find_steps
 from dask_dml.report.model.findings import find_results
-from dask_dml.report.model.tested_rows import FittedSteps, find_steps, try_model
+from dask_dml.report.model.tested_rows import FittedSteps, try_model
 from dask_dml.report.printing import plain_json
 from dask_dml.version import __version__
 

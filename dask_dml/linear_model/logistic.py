@@ -53,6 +53,8 @@ class LogisticClassifier(LinearClassifier):
             factor, penalty = 1.0, ElasticNetPenalty(0.0, 0.0)
         return Problem(loss, penalty, factor, survey, self.fit_intercept)
 
+    _has_log_odds = True
+
     def predict_proba(self, X: Any) -> Any:
         """Predict the probabilities of the classes, shape (n, K), in the order of `classes_`."""
         return self._map_scores(X, self._loss().probabilities, np.float64)

@@ -7,15 +7,17 @@ Lazy values are computed together, and the metrics are those of all rows, not ap
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 import sklearn.metrics
 from numpy.typing import NDArray
-from sklearn.base import is_classifier
+from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
 from dask_dml.data.ingest.rows import compute_known_columns
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import pairwise, scorer
 from dask_dml.metrics.scorer import for_all_rows
 from dask_dml.report import plots
@@ -59,19 +61,40 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
 
 
 class ScoredRows(NamedTuple):
-    """Targets, scores of a classifier or predictions of a regressor, and weights if given."""
+    """Targets, scores of a classifier or predictions of a regressor, and weights if given.
+
+    ``answers`` are the predicted classes, if they may be others than those with the highest score.
+    """
 
     y: NDArray[Any]
     scores: NDArray[np.float64]
     sample_weight: NDArray[np.float64] | None = None
+    answers: NDArray[Any] | None = None
 
 
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredRows:
     """Apply a model to rows, reading them once; see `evaluate` for the arguments."""
     rows = open_rows(X, y, sample_weight)
     y, sample_weight = rows.target_and_weight(model)
-    columns = {"y": y, "scores": compute_scores(model, rows.X), "sample_weight": sample_weight}
-    return ScoredRows(**compute_known_columns(**columns))
+    scores, answers = compute_scores(model, rows.X), compute_answers(model, rows.X)
+    found = compute_known_columns(y=y, scores=scores, sample_weight=sample_weight, answers=answers)
+    return ScoredRows(**found | {"y": flatten_labels(model, found["y"])})
+
+
+def flatten_labels(model: Any, y: NDArray[Any]) -> NDArray[Any]:
+    """Return the labels of a classifier with shape (n,), also if they were given as a column."""
+    return y[:, 0] if is_classifier(model) and y.shape[1:] == (1,) else y
+
+
+def find_steps(model: Any) -> Iterator[Any]:
+    """Yield the steps of a pipeline or a search, with those of pipelines in it; or the model."""
+    model = getattr(model, "best_estimator_", model)
+    if not isinstance(model, Pipeline):
+        yield model
+        return
+    for _, step in model.steps:
+        if step is not None and step != "passthrough":
+            yield from find_steps(step)
 
 
 def compute_scores(model: Any, X: Any) -> Any:
@@ -80,17 +103,34 @@ def compute_scores(model: Any, X: Any) -> Any:
     Scores are log-odds, or logarithms of probabilities for more than two classes, unless the model
     has no probabilities.
     """
+    *_, last = find_steps(model)
+    if is_clusterer(last) or not hasattr(model, "predict"):
+        raise IncompatibleError(
+            f"{type(last).__name__} is neither a classifier nor a regressor, so it has no "
+            "predictions to compare with y: leave out X and y, or measure another model"
+        )
     if not is_classifier(model):
         return model.predict(X)
-    last = model
-    while isinstance(last, Pipeline):
-        last = last[-1]
-    # Scores of other packages' models may have another scale than log-odds.
-    is_own = type(last).__module__.startswith("dask_dml.")
-    if hasattr(model, "decision_function") and (is_own or not hasattr(model, "predict_proba")):
+    if len(last.classes_) < 2:
+        raise DataError(
+            f"{type(last).__name__} was fitted on the single class {last.classes_.tolist()}, so "
+            "there is nothing to measure: fit it on rows of at least two classes"
+        )
+    if _has_log_odds(last) or not hasattr(model, "predict_proba"):
         return model.decision_function(X)
     logarithms = np.log(np.maximum(model.predict_proba(X), np.finfo(float).eps))
     return logarithms[:, 1] - logarithms[:, 0] if logarithms.shape[1] == 2 else logarithms
+
+
+def compute_answers(model: Any, X: Any) -> Any:
+    """Return the predicted classes; None if they are known to be those with the highest score."""
+    *_, last = find_steps(model)
+    return model.predict(X) if is_classifier(model) and not _has_log_odds(last) else None
+
+
+def _has_log_odds(model: Any) -> bool:
+    """Whether `decision_function` returns log-odds, which keep more digits than probabilities."""
+    return bool(getattr(model, "_has_log_odds", False))
 
 
 def measure(model: Any, rows: ScoredRows) -> dict[str, float]:
@@ -99,7 +139,7 @@ def measure(model: Any, rows: ScoredRows) -> dict[str, float]:
         found = classification_metrics(model.classes_, *rows)
         has_probabilities = hasattr(model, "predict_proba")
         return found if has_probabilities else found | {"log_loss": np.nan, "brier": np.nan}
-    return regression_metrics(*rows)
+    return regression_metrics(rows.y, rows.scores, rows.sample_weight)
 
 
 accuracy_score = for_all_rows(sklearn.metrics.accuracy_score)

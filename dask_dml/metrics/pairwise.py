@@ -64,6 +64,8 @@ def _as_lazy(rows: Any) -> Any:
 
 def _compare_blocks(function: Callable[..., Any], options: Any, X: Any, Y: Any) -> NDArray[Any]:
     (X,), (Y,) = X, Y
+    if not (X.shape[0] and Y.shape[0]):  # scikit-learn refuses blocks without rows
+        return np.empty((X.shape[0], Y.shape[0]))
     # Without Y, scikit-learn knows that the distances on the diagonal are 0.
     return np.asarray(function(X, None if X is Y else Y, **options))
 
@@ -119,6 +121,8 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
 
 
 def _find_nearest(X: Any, points: Any, options: Any) -> NDArray[np.float64]:
+    if not X.shape[0]:
+        return np.empty((0, 2))
     return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
 
 

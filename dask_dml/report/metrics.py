@@ -16,19 +16,24 @@ Array = NDArray[np.float64]
 
 
 def classification_metrics(
-    classes: NDArray[Any], y: NDArray[Any], scores: Array, sample_weight: Array | None = None
+    classes: NDArray[Any],
+    y: NDArray[Any],
+    scores: Array,
+    sample_weight: Array | None = None,
+    answers: NDArray[Any] | None = None,
 ) -> dict[str, float]:
     """Compute the metrics of a classifier with sorted ``classes``, by name.
 
     Scores have shape (n,) for two classes, else (n, K). The metrics are n_rows, log_loss, brier,
     accuracy, balanced_accuracy, precision, recall and f1, and with two classes roc_auc and
     average_precision. With more classes, precision, recall and f1 are means over the classes. Areas
-    are nan where all rows have one class.
+    are nan where all rows have one class. See `find_answers` for ``answers``.
     """
-    n_rows = len(y)
+    n_rows, predicted = len(y), find_answers(classes, scores, answers)
     if sample_weight is not None:
         counted = sample_weight > 0.0
         y, scores, sample_weight = y[counted], scores[counted], sample_weight[counted]
+        predicted = predicted[counted]
     known = find_known(classes, y)
     if not known.all():
         raise unknown_classes(classes, y[~known])
@@ -37,13 +42,11 @@ def classification_metrics(
     if is_binary:
         losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
         squares = (expit(scores) - codes) ** 2
-        predicted = (scores > 0.0).astype(np.int64)
     else:
         losses = logsumexp(scores, axis=1) - scores[rows, codes]
         errors = softmax(scores, axis=1)
         errors[rows, codes] -= 1.0
         squares = (errors**2).sum(axis=1)
-        predicted = scores.argmax(axis=1)
     hits, came, answered = count_answers(codes, predicted, sample_weight, len(classes))
     precision, recall = divide(hits, answered), divide(hits, came)
     f1, has_rows = divide(2.0 * hits, came + answered), came + answered > 0.0
@@ -65,11 +68,20 @@ def classification_metrics(
     return {"n_rows": n_rows} | {name: float(value) for name, value in values.items()}
 
 
+def find_answers(
+    classes: NDArray[Any], scores: Array, answers: NDArray[Any] | None = None
+) -> NDArray[np.intp]:
+    """Return the number of each row's predicted class: by ``answers``, or by the highest score."""
+    if answers is not None:
+        return np.searchsorted(classes, answers)
+    return (scores > 0.0).astype(np.intp) if scores.ndim == 1 else scores.argmax(axis=1)
+
+
 def find_known(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
     """Return which labels are among the classes of a model."""
     if y.dtype.kind in "biuf" and classes.dtype.kind in "biuf":
         return np.isin(y, classes)
-    return pd.Index(y, dtype=object).isin(classes.tolist())  # NumPy is slow for objects
+    return np.asarray(pd.Index(y, dtype=object).isin(classes.tolist()))  # NumPy is slow for objects
 
 
 def unknown_classes(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:

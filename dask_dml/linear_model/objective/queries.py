@@ -293,7 +293,7 @@ def find_disagreeing(sums: SeparateSums, scale: Array) -> NDArray[np.intp]:
     apart = np.linalg.norm(means[is_finite] - center, axis=1)
     distance[is_finite] = apart * np.sqrt(rows[is_finite])
     usual = np.median(distance) if len(rows) >= _LEAST_BLOCKS else np.inf
-    return numbers[~is_finite | (distance > _FAR * usual)]
+    return np.asarray(numbers[~is_finite | (distance > _FAR * usual)])
 
 
 def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:

@@ -22,6 +22,7 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml.arrays import Array
 from dask_dml.data.ingest.columns import default_names, factorise, level_name
 from dask_dml.metrics import compute_scores
+from dask_dml.report.metrics import find_answers
 from dask_dml.report.model.tested_rows import MISSING, FittedSteps, Sample
 
 # Rows of the sample for each kind of result. Effects need predictions for each value of a column.
@@ -121,15 +122,11 @@ def _find_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
     if not steps.is_classifier:
         return float(np.sqrt(np.mean((y - scores) ** 2)))
     if not hasattr(steps.last, "predict_proba"):
-        return 1.0 - float(np.mean(_find_answers(steps, scores) == y))
+        classes = steps.last.classes_
+        return float(np.mean(classes[find_answers(classes, scores)] != y))
     by_class = np.column_stack([np.zeros(len(y)), scores]) if scores.ndim == 1 else scores
     codes = np.searchsorted(steps.last.classes_, y)
     return float(np.mean(logsumexp(by_class, axis=1) - by_class[np.arange(len(y)), codes]))
-
-
-def _find_answers(steps: FittedSteps, scores: Array) -> NDArray[Any]:
-    codes = (scores > 0.0).astype(int) if scores.ndim == 1 else scores.argmax(axis=1)
-    return np.asarray(steps.last.classes_[codes])
 
 
 # -- effects ------------------------------------------------------------------------------------

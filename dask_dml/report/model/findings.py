@@ -12,7 +12,12 @@ from sklearn.metrics import confusion_matrix
 
 from dask_dml.arrays import Array
 from dask_dml.metrics import ScoredRows
-from dask_dml.report.metrics import classification_metrics, count_answers, regression_metrics
+from dask_dml.report.metrics import (
+    classification_metrics,
+    count_answers,
+    find_answers,
+    regression_metrics,
+)
 from dask_dml.report.model.drivers import find_drivers
 from dask_dml.report.model.tested_rows import FittedSteps, TestedRows
 from dask_dml.report.plots import calibration_points
@@ -53,8 +58,7 @@ def find_results(
     scored = tested.scored
     if scored.scores.ndim == 1:  # all that sort them again are faster then
         order = np.argsort(scored.scores)
-        y, scores, weight = scored
-        scored = ScoredRows(y[order], scores[order], None if weight is None else weight[order])
+        scored = ScoredRows._make(None if each is None else each[order] for each in scored)
     metrics, constant = _compare_with_constant(steps, scored)
     is_missing, is_worse = pd.isna(tested.left_out), _is_worse(metrics)
     answer = _name_answer(steps, target)
@@ -78,11 +82,11 @@ def find_results(
     if tested.times is not None:
         found["times"] = {"column": tested.time, **_find_periods(tested.times)}
     weight = np.ones(len(scored.y)) if scored.sample_weight is None else scored.sample_weight
-    predicted, actual = steps.compare(scored.y, scored.scores)
+    predicted, actual = steps.compare(scored)
     if not steps.is_classifier:
         return found | {"errors": _describe_errors(predicted, actual)}
     if len(steps.last.classes_) > 2:
-        return found | {"classes": _count_answers(steps, scored.y, scored.scores, weight)}
+        return found | {"classes": _count_answers(steps.last.classes_, scored, weight)}
     has_probabilities = hasattr(steps.last, "predict_proba")
     values = predicted if has_probabilities else scored.scores
     found["thresholds"] = _count_by_threshold(values, actual, weight, has_probabilities)
@@ -101,10 +105,10 @@ def _name_answer(steps: FittedSteps, target: str) -> str:
 
 def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list[Any], str]:
     """Return names, meanings and values of metrics, beside those of the best constant answer."""
-    y, scores, weight = scored
+    y, scores, weight, _ = scored
     if steps.is_classifier:
         classes = steps.last.classes_
-        own = classification_metrics(classes, y, scores, weight)
+        own = classification_metrics(classes, *scored)
         counts = np.bincount(np.searchsorted(classes, y), weight, len(classes)).astype(np.float64)
         # The metrics of a constant follow from one row of each class.
         shares = np.log(np.maximum(counts / counts.sum(), np.finfo(float).eps))
@@ -119,7 +123,7 @@ def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list
         mean = np.average(y, axis=0, weights=weight)
         own = regression_metrics(y, scores, weight)
         constant = regression_metrics(y, np.zeros_like(y) + mean, weight)
-        answer = f"always the mean, {_format(mean)}" if y.ndim == 1 else "always the means"
+        answer = f"always the mean, {_format(float(mean))}" if y.ndim == 1 else "always the means"
     rows = [[*_METRICS[name], own[name], constant[name]] for name in _METRICS if name in own]
     return rows, answer
 
@@ -231,12 +235,10 @@ def _count_by_threshold(
     }
 
 
-def _count_answers(
-    steps: FittedSteps, y: NDArray[Any], scores: Array, weight: Array
-) -> dict[str, Any]:
+def _count_answers(classes: NDArray[Any], scored: ScoredRows, weight: Array) -> dict[str, Any]:
     """Return the rows, answers and right answers of each class, and the confusion matrix."""
-    classes = steps.last.classes_
-    codes, answers = np.searchsorted(classes, y), scores.argmax(axis=1)
+    codes = np.searchsorted(classes, scored.y)
+    answers = find_answers(classes, scored.scores, scored.answers)
     hits, came, answered = count_answers(codes, answers, weight, len(classes))
     counts = np.maximum(came, answered)
     kept = np.argsort(-counts, kind="stable")[: min(_MOST_CLASSES, np.count_nonzero(counts))]

@@ -17,11 +17,11 @@ from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 from sklearn.base import is_classifier
-from sklearn.pipeline import Pipeline
 from sklearn.utils import _safe_indexing, check_consistent_length
 
 from dask_dml.arrays import Array
 from dask_dml.data.columns.encoders import NamedBlock
+from dask_dml.data.columns.levels import as_table
 from dask_dml.data.ingest.columns import (
     NUMBER,
     TIME,
@@ -44,9 +44,16 @@ from dask_dml.data.workers import run
 from dask_dml.errors import DataError
 from dask_dml.limits import n_cores
 from dask_dml.matrix.categorical import CategoricalBlock
-from dask_dml.metrics import ScoredRows, compute_scores, score_rows
-from dask_dml.report.metrics import find_known, unknown_classes
-from dask_dml.rows import Rows, open_rows
+from dask_dml.metrics import (
+    ScoredRows,
+    compute_answers,
+    compute_scores,
+    find_steps,
+    flatten_labels,
+    score_rows,
+)
+from dask_dml.report.metrics import find_answers, find_known, unknown_classes
+from dask_dml.rows import Rows, open_rows, take_target
 from dask_dml.runtime import Runtime
 
 _SAMPLE_ROWS = 5_000
@@ -99,21 +106,21 @@ class FittedSteps:
             found[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
         return found[:, None] if is_binary else found
 
-    def compare(self, y: NDArray[Any], scores: Array) -> tuple[Array, Array]:
+    def compare(self, scored: ScoredRows) -> tuple[Array, Array]:
         """Return a predicted and an actual number for each row, whose means should agree.
 
         These are the predictions and the target of a regressor, the probability of the second of
         two classes and whether it came, or how sure the model is of its answer and whether that is
         right.
         """
-        outputs = self.find_outputs(scores)
+        y, outputs = scored.y, self.find_outputs(scored.scores)
         if not self.is_classifier:
             return outputs[:, 0], y.astype(np.float64)
         classes = self.last.classes_
         if len(classes) == 2:
             return outputs[:, 0], (y == classes[1]).astype(np.float64)
-        is_right = np.asarray(classes[outputs.argmax(axis=1)] == y)
-        return outputs.max(axis=1), is_right.astype(np.float64)
+        answers = find_answers(classes, scored.scores, scored.answers)
+        return outputs[np.arange(len(y)), answers], (classes[answers] == y).astype(np.float64)
 
     def read_times(self, column: pd.Series[Any]) -> Any:
         """Return the values of a column as times without a zone; None if it has none."""
@@ -130,17 +137,6 @@ class FittedSteps:
         if getattr(encoder, "kind", "") == "number":
             return read_floats(column, encoder.form)
         return read_floats(column) if kind_of(column) == NUMBER else None
-
-
-def find_steps(model: Any) -> Iterator[Any]:
-    """Yield the steps of a pipeline, with those of pipelines in it; or the model."""
-    model = getattr(model, "best_estimator_", model)
-    if not isinstance(model, Pipeline):
-        yield model
-        return
-    for _, step in model.steps:
-        if step is not None and step != "passthrough":
-            yield from find_steps(step)
 
 
 def _without_place(step: Any) -> Any:
@@ -195,13 +191,8 @@ _Outcome = tuple[_Part | None, NDArray[Any]]
 
 def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> TestedRows:
     """Apply a model to test rows, reading them once; see `dask_dml.write_report`."""
-    rows = open_rows(X, reads_files=True)
-    if isinstance(y, str) and hasattr(rows.X, "columns"):
-        if y not in rows.X.columns:
-            raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
-        rows = Rows(rows.X.drop(columns=y), rows.X[y])
-        y = rows.y
-    opened = open_rows(rows.X, y, sample_weight)
+    X, y = take_target(X, y)
+    opened = open_rows(X, y, sample_weight)
     if hasattr(opened.dataset, "owners"):  # only scores may leave their owners
         return TestedRows(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
@@ -271,9 +262,10 @@ def _test_part(
     weight: Array | None,
 ) -> _Outcome:
     """Score the rows of a part whose target is there, and is a class that the model knows."""
+    y = flatten_labels(steps.last, y)
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
-    if steps.is_classifier and y.ndim == 1:
+    if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
         is_known &= find_known(steps.last.classes_, y)
     left_out = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
     if len(left_out):
@@ -283,14 +275,15 @@ def _test_part(
         return None, left_out
     if type(X) is CategoricalBlock:  # which models would make dense
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
-    scores = np.asarray(compute_scores(steps.last, steps.encode(X)))
-    scored = ScoredRows(y, scores, weight)
+    encoded = steps.encode(X)
+    scores = np.asarray(compute_scores(steps.last, encoded))
+    scored = ScoredRows(y, scores, weight, compute_answers(steps.last, encoded))
     table = None if y.ndim > 1 else _as_table(X, names)
     groups: dict[str, pd.DataFrame | None] = {}
     times: dict[str, pd.DataFrame] = {}
     if table is None:
         return _Part(scored, groups, times, np.empty(0), None, y, None), left_out
-    add = partial(_add_up, *steps.compare(y, scores), weight)
+    add = partial(_add_up, *steps.compare(scored), weight)
     chosen = steps.choose_columns(table.columns)
     for name in table.columns:
         column = table[name]
@@ -337,8 +330,7 @@ def _add_up(
 
 def _join(names: Sequence[Any], parts: Sequence[_Part]) -> TestedRows:
     columns = zip(*(part.scored for part in parts), strict=True)
-    y, scores, weight = (None if c[0] is None else np.concatenate(c) for c in columns)
-    scored = ScoredRows(y, scores, weight)  # type: ignore[arg-type]
+    scored = ScoredRows._make(None if c[0] is None else np.concatenate(c) for c in columns)
     if any(part.table is None for part in parts):
         return TestedRows(scored)
     groups = {}
@@ -374,15 +366,7 @@ def _as_table(X: Any, names: Any) -> Any:
     if np.ndim(X) == 1:
         return pd.DataFrame({names[0]: X})
     if isinstance(X, CategoricalBlock):
-        n_numbers = X.numbers.shape[1]
-        table = pd.DataFrame(X.numbers, columns=names[:n_numbers])
-        for codes, start, size in zip(X.codes.T, X.offsets, X.sizes, strict=True):
-            group = [str(name) for name in names[start : start + size]]
-            title = group[0].rpartition("=")[0] or group[0]
-            levels = [name.rpartition("=")[2] for name in group]
-            title = f"{title}: levels" if title in table else title
-            table[title] = pd.Categorical.from_codes(codes, pd.Index(levels))
-        return table
+        return as_table(X, names)
     if X.shape[1] > _MOST_COLUMNS:
         return None
     return pd.DataFrame(X.toarray() if hasattr(X, "toarray") else X, columns=names)
