@@ -138,6 +138,12 @@ class _NaiveBayes(Estimator):
         self._learn([found.by_label[label] for label in self.classes_.tolist()], found.survey)
         return self
 
+    def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
+        """Learn from further rows, which fit into the memory of this process; see scikit-learn."""
+        super().partial_fit(X, y, classes, sample_weight)
+        self.n_passes_ = 1.0
+        return self
+
     def _learn(self, classes: Sequence[ColumnSums], survey: Survey) -> None:
         """Set the other fitted attributes from the sums of each class."""
         raise NotImplementedError
@@ -146,7 +152,7 @@ class _NaiveBayes(Estimator):
         """Apply a function to the logarithms of P(row, class), shape (n, K)."""
         check_is_fitted(self)
         model: Any = object.__new__(type(self))  # without the history
-        vars(model).update({f"{n}_": getattr(self, f"{n}_") for n in self._fitted})
+        vars(model).update({f"{n}_": getattr(self, f"{n}_").copy() for n in self._fitted})
         return self._map_rows(partial(_apply, form, model, self._column_names()), X, dtype, width)
 
     def predict(self, X: Any) -> Any:
@@ -192,8 +198,6 @@ def _normalise(joint: Array) -> Array:
 @with_parameters
 class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     """Naive Bayes classifier for numbers that are normally distributed within each class.
-
-    `partial_fit` is scikit-learn's, and takes rows that fit into the memory of this process.
 
     Parameters
     ----------
@@ -251,8 +255,6 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
 @with_parameters
 class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     """Naive Bayes classifier for counts, such as those of words in texts.
-
-    `partial_fit` is scikit-learn's, and takes rows that fit into the memory of this process.
 
     Parameters
     ----------

@@ -128,7 +128,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             scoring = "accuracy" if is_classifier(model) else "r2" if is_regressor(model) else None
         scorer, rows = check_scoring(model, scoring), _open_rows(X, y, sample_weight)
         if scoring is None:  # a score of the estimator's own needs all rows
-            return scorer(model, *_fetch([rows.X, rows.y]))
+            X, y, weight = _fetch([rows.X, rows.y, rows.sample_weight])
+            return scorer(model, X, y, **({} if weight is None else {"sample_weight": weight}))
         known = compute_known_columns(y=rows.y, sample_weight=rows.sample_weight)
         metas = {name: getattr(self, name) for name in vars(self) if name.endswith("_meta")}
         return scorer(_Computing(model, **metas), X, known.pop("y"), **known)
@@ -174,7 +175,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
         none = self._find_result(method, blocks, frame)
-        apply = partial(_apply, model, method, none)
+        apply = partial(_apply, deepcopy(model), method, none)  # a later fit changes the model
         if hasattr(none, "iloc"):
             import dask.dataframe as dd
 
@@ -196,7 +197,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
         try:
-            return getattr(model, method)(row)[:0]
+            found = getattr(model, method)(row)
         except (TypeError, ValueError) as error:
             classes = getattr(model, "classes_", np.empty(0) if is_regressor(model) else None)
             if method.startswith("predict") and isinstance(classes, np.ndarray):
@@ -206,6 +207,12 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
                 f"{type(model).__name__}.{method} refuses a made-up row, so the type of its result "
                 f"is unknown: give {name} an array or a frame like it. It says: {error}"
             ) from error
+        if isinstance(found, list):
+            raise IncompatibleError(
+                f"{type(model).__name__}.{method} returns a matrix for each of several targets, "
+                "and lazy rows can have only one: wrap a model of each target"
+            )
+        return found[:0]
 
 
 class _Computing(ParallelPostFit):
@@ -316,6 +323,7 @@ class Incremental(ParallelPostFit):
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])
+        is_cut_alike = lengths is None  # unlike an array, whose chunks tell nothing of a frame
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
             (column,) = lazy_arrays(y=y).values()  # without the computation of X
@@ -324,7 +332,7 @@ class Incremental(ParallelPostFit):
             classes = np.unique(np.concatenate(labels))
         for name, array in arrays.items():
             # Otherwise X would be read to count its rows. `partial_fit` refuses unequal numbers.
-            if known_lengths(array) is None and array.numblocks[0] == len(lengths):
+            if is_cut_alike and known_lengths(array) is None and array.numblocks[0] == len(lengths):
                 chunks = lengths, *array.chunks[1:]
                 arrays[name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
         arrays = align_row_chunks(**arrays)

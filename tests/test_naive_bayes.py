@@ -140,3 +140,9 @@ def test_bad_input_is_named(rows):
         GaussianNB().fit(frame, y).predict(frame.assign(d=np.inf))
     with pytest.raises(IncompatibleError, match=r"force_alpha=...\) must be True or False"):
         MultinomialNB(force_alpha="yes").fit(X, y)
+
+
+def test_a_model_of_partial_fits_is_saved(tmp_path):
+    X, y = np.arange(8.0)[:, None], np.arange(8) // 4
+    dml.save(GaussianNB().partial_fit(X, y, classes=[0, 1]), tmp_path / "model.zarr")
+    np.testing.assert_array_equal(dml.load_model(tmp_path / "model.zarr").predict(X), y)

@@ -229,3 +229,10 @@ def test_an_incremental_estimator_is_a_step_and_a_candidate(rows, frame):
 def test_an_estimator_without_partial_fit_is_refused(rows, estimator, advice):
     with pytest.raises(IncompatibleError, match=f"has no partial_fit.*{advice}"):
         Incremental(estimator).fit(*rows)
+
+
+def test_a_target_may_have_other_chunks_than_the_frame():
+    X = pd.DataFrame({"a": np.linspace(-1.0, 1.0, 200)})
+    y = da.from_array(X["a"].to_numpy() > 0.0, chunks=150)
+    model = Incremental(SGDClassifier(random_state=0)).fit(dd.from_pandas(X, npartitions=2), y)
+    assert model.t_ == 201

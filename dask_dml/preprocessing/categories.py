@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from typing import Any, Self
 
 import dask.array as da
@@ -35,6 +36,14 @@ def with_categories(column: pd.Series[Any], dtype: Any) -> pd.Series[Any]:
     return column.astype("category").cat.set_categories(dtype.categories, ordered=dtype.ordered)
 
 
+def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, Any]) -> pd.DataFrame:
+    """Convert some columns to types with categories; their names need not be text."""
+    found = part.copy(deep=False)
+    for name, dtype in dtypes.items():
+        found[name] = with_categories(part[name], dtype)
+    return found
+
+
 class _FrameTransformer(SavedWhole, BaseEstimator):
     """Takes frames of pandas, polars or Dask, and returns one of the same library."""
 
@@ -58,7 +67,7 @@ class _FrameTransformer(SavedWhole, BaseEstimator):
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
-        return self._map(self._convert, X)
+        return self._map(copy(self)._convert, X)  # a later fit does not change lazy results
 
     def _open(self, X: Any) -> Any:
         X = X if is_dask_frame(X) else as_pandas(X)
@@ -141,8 +150,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         return self
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
-        found = {name: with_categories(part[name], each) for name, each in self.categories_.items()}
-        return part.assign(**found)
+        return _convert_columns(part, self.categories_)
 
 
 class DummyEncoder(_FrameTransformer, TransformerMixin):
@@ -200,14 +208,15 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     def inverse_transform(self, X: Any) -> Any:
         """Return the columns before `transform`, from a frame like its result."""
         check_is_fitted(self)
-        return self._map(self._decode, X)
+        return self._map(copy(self)._decode, X)
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
-        found = {name: with_categories(part[name], each) for name, each in self.dtypes_.items()}
-        part = part[[*self.columns_]].assign(**found)
-        return pd.get_dummies(part, columns=[*found], drop_first=self.drop_first)
+        part = _convert_columns(part[[*self.columns_]], self.dtypes_)
+        return pd.get_dummies(part, columns=[*self.dtypes_], drop_first=self.drop_first)
 
     def _decode(self, part: pd.DataFrame) -> pd.DataFrame:
+        if {*self.transformed_columns_} <= {*part.columns}:
+            part = part[[*self.transformed_columns_]]
         found, stop = part.copy(deep=False), len(self.columns_) - len(self.dtypes_)
         for name, dtype in self.dtypes_.items():
             start, stop = stop, stop + max(len(dtype.categories) - self.drop_first, 0)

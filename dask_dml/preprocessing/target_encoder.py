@@ -122,6 +122,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                 f"TargetEncoder(cv={self.cv!r}) is for data in this process: for dask data, give a "
                 f"number of folds from 2 to {N_GROUPS}"
             )
+        for name, sums in X.targets.items():
+            _check_folds(name, sums)
         made = copy(self)
         made._of_folds = [copy(self)._set_encodings(X, k, n_folds) for k in range(n_folds)]
         return made
@@ -145,3 +147,14 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _sources(self) -> list[int]:
         n_outputs = len(self.encodings_) // self.n_features_in_  # one for each of many classes
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
+
+
+def _check_folds(column: Any, sums: pd.DataFrame) -> None:
+    """Refuse an index that follows a column, so that other folds have no rows of a level."""
+    by_level = sums.groupby("level").agg(n=("n", "sum"), n_groups=("group", "nunique"))
+    is_apart = (by_level["n_groups"] == 1) & (by_level["n"] >= N_GROUPS)
+    if by_level["n"][is_apart].sum() > 0.5 * by_level["n"].sum():
+        raise DataError(
+            f"rows with the same value of column {column!r} have the same index, so they are in "
+            "one fold: give X and y another index, such as that of frame.reset_index(drop=True)"
+        )

@@ -79,3 +79,11 @@ def test_what_has_no_categories_is_refused_with_the_remedy():
         DummyEncoder().fit(unknown)
     with pytest.raises(DataError, match="do not match the training columns"):
         DummyEncoder().fit(EXPECTED).transform(EXPECTED[["country"]])
+
+
+def test_columns_may_be_numbered_and_indicators_in_another_order():
+    table = pd.DataFrame({0: ["a", "b", "c"], 1: ["x", "x", "y"]})
+    coded = Categorizer().fit_transform(table)
+    encoder = DummyEncoder().fit(coded)
+    found = encoder.inverse_transform(encoder.transform(coded).iloc[:, ::-1])
+    assert found[0].tolist() == ["a", "b", "c"]

@@ -102,3 +102,10 @@ def test_odd_targets_and_folds_are_refused():
 @parametrize_with_checks([TargetEncoder()])
 def test_the_encoder_passes_scikit_learns_checks(estimator, check):
     check(estimator)
+
+
+def test_an_index_that_follows_the_levels_is_refused():
+    shops = np.arange(1_000) // 50
+    table = dd.from_pandas(pd.DataFrame({"shop": shops, "y": shops % 2}, shops), npartitions=3)
+    with pytest.raises(DataError, match=r"column 'shop' have the same index.*reset_index"):
+        TargetEncoder().fit_transform(table[["shop"]], table["y"])
