@@ -76,8 +76,8 @@ def _keep(given: list[Any], files: ExitStack) -> list[Any]:
     with using_cluster() as client:
         graph = merge_graphs([tuple(parts)])
         room_bytes = _KEPT_SHARE * sum(worker.memory_bytes for worker in current_workers())
-        nbytes = (_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True))
-        if needs_cluster(graph) or sum(nbytes) <= room_bytes:
+        sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
+        if needs_cluster(graph) or sum(run(sizes, is_local=False)) <= room_bytes:
             kept = iter(dask.persist(*parts))
         else:
             kept = iter(_write_parts(parts, graph, files.enter_context(_naming_files(client))))
@@ -93,17 +93,16 @@ def _split(values: Any) -> NDArray[Any]:
     return np.array(values.to_delayed(optimize_graph=False))
 
 
-def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> float:
-    """Return the memory of an array or a frame. If its shape does not tell, one part is read."""
+def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> Any:
+    """Return the memory of an array; if the shape does not tell, a task that measures one part."""
     is_dense = type(values._meta) is np.ndarray and values.dtype != object
     if is_dense and not np.isnan(values.nbytes):
-        return float(values.nbytes)
-    (nbytes,) = run([delayed(_measure_nbytes)(parts.flat[parts.size // 2])], is_local=False)
-    return float(nbytes * parts.size)
+        return values.nbytes
+    return delayed(_measure_nbytes)(parts.flat[parts.size // 2], parts.size)
 
 
-def _measure_nbytes(part: Any) -> int:
-    return int(sizeof(part))  # Dask's `sizeof` itself cannot be sent with a task
+def _measure_nbytes(part: Any, n_parts: int) -> int:
+    return n_parts * int(sizeof(part))
 
 
 def _collect(like: Any, parts: NDArray[Any]) -> Any:
