@@ -61,11 +61,20 @@ def classification_metrics(
         "f1": f1[chosen].mean(),
     }
     if is_binary:
-        has_both = len(np.unique(codes)) == 2
-        for name in ("roc_auc", "average_precision"):
-            area = getattr(metrics, f"{name}_score")
-            values[name] = area(codes, scores, sample_weight=sample_weight) if has_both else np.nan
+        values["roc_auc"], values["average_precision"] = _find_areas(codes, scores, sample_weight)
     return {"n_rows": n_rows} | {name: float(value) for name, value in values.items()}
+
+
+def _find_areas(codes: NDArray[np.intp], scores: Array, weight: Array | None) -> tuple[Any, Any]:
+    """Return the ROC AUC and the average precision, for which rows are sorted only once."""
+    if codes.min() == codes.max():
+        return np.nan, np.nan
+    _, false, _, true, _ = metrics.confusion_matrix_at_thresholds(
+        codes == 1, scores, pos_label=True, sample_weight=weight
+    )
+    recall = np.append(0.0, true / true[-1])
+    auc = np.trapezoid(recall, np.append(0.0, false / false[-1]))
+    return auc, np.diff(recall) @ (true / (true + false))
 
 
 def find_answers(

@@ -37,6 +37,8 @@ _MOST_POINTS, _MOST_LEVELS = 12, 8
 _N_FITS, _N_DRAWS = 20, 100
 # Fits of slow models end after some seconds; the spread of fewer than five says nothing.
 _FITS_S, _FEWEST_FITS = 10.0, 5
+# So few steps from the solution for all rows have the spread of whole fits (Andrews 2002).
+_NEWTON_STEPS = 2
 # Units of SHAP values, by the link of the trees.
 _UNITS = {
     "identity": "prediction",
@@ -255,15 +257,17 @@ def _find_versions(
         options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
         factor = min(n_rows / n_fitted, 1.0) ** 0.5
     found: list[tuple[Any, float]] = []
-    end_s = time.monotonic() + _FITS_S
+    start, end_s = _restart(last), time.monotonic() + _FITS_S
     for seed in range(_N_FITS):
         if time.monotonic() > end_s:
             break
         rows = np.random.default_rng(seed).integers(0, n_rows, n_rows)
         try:
-            version = _restart(last).fit(_safe_indexing(encoded, rows), y[rows], **options)
+            version = deepcopy(start).fit(_safe_indexing(encoded, rows), y[rows], **options)
         except (ValueError, ArithmeticError):  # such as rows of one class
             continue
+        if _goes_on_by_newton(version):
+            start.set_params(max_iter=_NEWTON_STEPS)
         if not steps.is_classifier or len(version.classes_) == len(last.classes_):
             found.append((version, factor))
     if len(found) < _FEWEST_FITS:
@@ -279,6 +283,12 @@ def _restart(last: Any) -> Any:
     if "warm_start" not in last.get_params(deep=False):
         return clone(last)
     return deepcopy(last).set_params(warm_start=True)
+
+
+def _goes_on_by_newton(fitted: Any) -> bool:
+    """Whether a fit took Newton steps from the solution of an earlier one."""
+    is_warm = getattr(fitted, "warm_start", False) and hasattr(fitted, "history_")
+    return bool(is_warm and fitted.history_.attrs["solver"] == "newton")
 
 
 def _draw_coefficients(last: Any) -> list[Any]:

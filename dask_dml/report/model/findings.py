@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -55,6 +56,19 @@ def find_results(
     steps: FittedSteps, tested: TestedRows, target: str, n_fitted: int | None
 ) -> dict[str, Any]:
     """Return everything that `report.html` draws of test rows."""
+    with ThreadPoolExecutor(1) as pool:  # the sample and all rows take about equally long
+        measured = pool.submit(_measure_all_rows, steps, tested, target)
+        drivers = None
+        if tested.sample is not None and _has_one_target(steps, tested.scored):
+            drivers = find_drivers(steps, tested.sample, n_fitted)
+        return measured.result() | ({} if drivers is None else {"drivers": drivers})
+
+
+def _has_one_target(steps: FittedSteps, scored: ScoredRows) -> bool:
+    return scored.y.ndim == 1 and (scored.scores.ndim == 1 or steps.is_classifier)
+
+
+def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> dict[str, Any]:
     scored = tested.scored
     if scored.scores.ndim == 1:  # all that sort them again are faster then
         order = np.argsort(scored.scores)
@@ -73,10 +87,8 @@ def find_results(
         "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
         "is_worse": is_worse,
     }
-    if scored.y.ndim > 1 or (scored.scores.ndim > 1 and not steps.is_classifier):
-        return found  # several targets
-    if tested.sample is not None:
-        found["drivers"] = find_drivers(steps, tested.sample, n_fitted)
+    if not _has_one_target(steps, scored):
+        return found
     if tested.groups is not None:
         found["groups"] = _find_wrong_groups(tested.groups)
     if tested.times is not None:

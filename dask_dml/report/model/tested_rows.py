@@ -283,7 +283,9 @@ def _test_part(
     times: dict[str, pd.DataFrame] = {}
     if table is None:
         return _Part(scored, groups, times, np.empty(0), None, y, None), left_out
-    add = partial(_add_up, *steps.compare(scored), weight)
+    predicted, actual = steps.compare(scored)
+    terms = [predicted, actual, (predicted - actual) ** 2]
+    add = partial(_add_up, [None, weight, *(t if weight is None else weight * t for t in terms)])
     chosen = steps.choose_columns(table.columns)
     for name in table.columns:
         column = table[name]
@@ -315,15 +317,11 @@ def _find_groups(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
     return sums[sums["rows"] > 0]
 
 
-def _add_up(
-    predicted: Array, actual: Array, weight: Array | None, codes: Any, names: Any
-) -> pd.DataFrame:
-    """Return the `SUMS` of the rows with each code."""
-    w = np.ones(len(codes)) if weight is None else weight
-    columns = (None, w, w * predicted, w * actual, w * (predicted - actual) ** 2)
+def _add_up(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
+    """Return the `SUMS` of the rows with each code, given the terms of each; None stands for 1."""
     sums = {
         name: np.bincount(codes, values, len(names))
-        for name, values in zip(SUMS, columns, strict=True)
+        for name, values in zip(SUMS, terms, strict=True)
     }
     return pd.DataFrame(sums, index=pd.Index(names))
 
