@@ -22,8 +22,8 @@ PAGES = [
     for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
     if EXAMPLE.search(page.read_text("utf-8"))
 ]
-# They start several clusters, or compare many models.
-SLOW_PAGES = ("choosing-a-tool", "clusters", "faults", "how-to", "training")
+# They start clusters, or compare many models.
+SLOW_PAGES = ("choosing-a-tool", "clusters", "faults", "how-to", "layouts", "training", "tutorial")
 
 
 @pytest.mark.parametrize(
@@ -66,6 +66,7 @@ def test_every_link_has_a_text_of_its_own(page):
     assert re.findall(r"\[\]\([^)]*\)|{(?:doc|ref)}", page.read_text("utf-8")) == []
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_command_line_page_run_one_after_the_other(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     flights.write("flights", days=10)

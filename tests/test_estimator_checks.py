@@ -62,23 +62,13 @@ def failures(estimator):
         LogisticRegression(),
         LinearRegression(),
         Lasso(),
-        HuberRegressor(),
-        PoissonRegression(),
-        LogisticRegressionCV(Cs=3, cv=3),
-        RidgeCV(),
-        LassoCV(alphas=5, cv=3),
         SGDClassifier(),
-        SGDRegressor(),
         KMeans(2),
         PCA(1),
-        IncrementalPCA(1),
         TruncatedSVD(1),
         HistGradientBoostingClassifier(max_iter=3, min_samples_leaf=5),
-        HistGradientBoostingRegressor(learning_rate=0.5, max_iter=3, min_samples_leaf=5),
-        RandomForestClassifier(3),
         RandomForestRegressor(3),
         TfidfTransformer(),
-        GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2, error_score="raise"),
         GaussianNB(),
         MultinomialNB(),
         ParallelPostFit(sklearn.linear_model.LogisticRegression()),
@@ -87,4 +77,24 @@ def failures(estimator):
     expected_failed_checks=failures,
 )
 def test_an_estimator_passes_scikit_learns_checks(estimator, check):
+    check(estimator)
+
+
+@pytest.mark.slow
+@parametrize_with_checks(
+    [
+        PoissonRegression(),
+        HuberRegressor(),
+        LogisticRegressionCV(Cs=3, cv=3),
+        RidgeCV(),
+        LassoCV(alphas=5, cv=3),
+        SGDRegressor(),
+        IncrementalPCA(1),
+        HistGradientBoostingRegressor(learning_rate=0.5, max_iter=3, min_samples_leaf=5),
+        RandomForestClassifier(3),
+        GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2, error_score="raise"),
+    ],
+    expected_failed_checks=failures,
+)
+def test_a_relative_of_these_passes_scikit_learns_checks(estimator, check):
     check(estimator)

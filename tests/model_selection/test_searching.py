@@ -213,6 +213,7 @@ print(Tree.n_fits, search.best_params_)
 """
 
 
+@pytest.mark.slow
 def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
     command = [sys.executable, "-c", DIE, str(tmp_path / "search")]
     assert subprocess.run([*command, "5"], check=False).returncode == -signal.SIGKILL

@@ -138,6 +138,7 @@ def more_workers(client, until, **setups):
     until(lambda: not addresses(), "the workers have left")
 
 
+@pytest.mark.slow
 def test_workers_without_the_package(client, problem, until, monkeypatch):
     monkeypatch.setattr("dask_dml.engine.workers.worker_registry._ANSWER_S", 60.0)
     with more_workers(client, until, bare=MISSING, old=OLD) as addresses:
@@ -205,6 +206,7 @@ def test_an_exception_in_a_later_round(client, problem, descent, on_round, monke
     assert 6 in raised.value.blocks
 
 
+@pytest.mark.slow
 def test_a_block_that_kills_every_worker(client, problem, cluster):
     def deadly(block, block_info=None):
         if block_info[0]["chunk-location"][0] == 3:

@@ -60,6 +60,7 @@ def test_equal_blas_on_workers_is_not_reported(client):
     assert "blas-differs" not in set(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 def test_processes_can_be_made_to_compute_as_this_one():
     code = "from dask_dml.engine.blas import blas_name; print(blas_name())"
 

@@ -127,6 +127,7 @@ SCRIPT = """
         pytest.param("RandomForestClassifier(20)", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_control_c_leaves_the_cluster_usable(client, scheduler_tasks, model):
     script = textwrap.dedent(SCRIPT).replace("{model}", model)
     command = [sys.executable, "-W", "ignore", "-c", script]

@@ -102,7 +102,8 @@ MODELS = {
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(
-    "name", ["binary, lbfgs", "lasso", pytest.param("multinomial", marks=pytest.mark.slow)]
+    "name",
+    ["binary, lbfgs", *(pytest.param(n, marks=pytest.mark.slow) for n in ("lasso", "multinomial"))],
 )
 def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name):
     model, target = MODELS[name]
@@ -188,6 +189,7 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
     assert "worker-lost" in set(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 def test_a_fit_waits_for_a_lost_owner_and_continues_when_called_again(
     stores, local, same_bits, tmp_path, on_round, no_collector, until
 ):

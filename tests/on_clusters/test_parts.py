@@ -127,6 +127,7 @@ def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits,
     assert fitted.gap_ <= 1e-8
 
 
+@pytest.mark.slow
 def test_more_than_fits_is_read_again_and_has_the_same_bits(
     client, problem, local, same_bits, tmp_path, monkeypatch
 ):

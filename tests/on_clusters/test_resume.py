@@ -109,6 +109,7 @@ def learnt(model):
         pytest.param("HistGradientBoostingClassifier(max_iter=6)", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, place, model, last):
     expected = eval(model).fit(data)
     kill_client(data, place, model, last)
@@ -118,6 +119,7 @@ def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, p
     assert list(found.history_["objective"]) == list(expected.history_["objective"])
 
 
+@pytest.mark.slow
 def test_the_client_is_killed_and_its_scheduler_with_it(
     client, data, place, descent, undisturbed, same_bits
 ):
@@ -170,6 +172,7 @@ def separate_scheduler(folder):
             process.wait()
 
 
+@pytest.mark.slow
 def test_the_scheduler_is_killed_under_a_living_client(
     client, data, place, descent, undisturbed, same_bits, on_round, tmp_path
 ):

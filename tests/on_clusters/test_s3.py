@@ -83,6 +83,7 @@ def test_a_fit_from_a_bucket(bucket, server, problem, local, same_bits, on_round
         assert away.done
 
 
+@pytest.mark.slow
 def test_checkpoints_in_a_bucket(bucket, problem, local, same_bits, on_round):
     url, _ = bucket
     data = problem.X, problem.two

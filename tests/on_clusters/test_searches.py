@@ -20,6 +20,7 @@ from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
 
+@pytest.mark.slow
 def test_a_search_has_the_same_bits_while_workers_are_killed(client):
     rows = np.random.default_rng(0).normal(size=(20_000, 5))
     X, y = da.from_array(rows, chunks=(2_000, 5)), (rows.sum(axis=1) > 0.3).astype(int)

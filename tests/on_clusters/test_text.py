@@ -16,6 +16,7 @@ from dask_dml.linear_model import LogisticRegression
 WORDS = np.array(["good", "bad", "tea", "coffee", "cup", "water", "warm", "cold", "milk", "cake"])
 
 
+@pytest.mark.slow
 def test_words_have_the_same_bits_while_workers_are_killed(client):
     drawn = WORDS[np.random.default_rng(0).integers(0, 10, (4_000, 8))]
     friendly = (drawn == "good").sum(axis=1) > (drawn == "bad").sum(axis=1)
