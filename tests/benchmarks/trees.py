@@ -6,7 +6,7 @@ import json
 import math
 import statistics
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -133,9 +133,11 @@ class Run:
         return statistics.median(self.seconds) if self.seconds else math.inf
 
 
-def grow_in_turns(work: Work, folder: Path, python: str) -> tuple[Run, dict[str, Run]]:
+def grow_in_turns(
+    work: Work, peers: Sequence[str], folder: Path, python: str
+) -> tuple[Run, dict[str, Run]]:
     """Fit the rows in the folder with our model on two workers, and with other programs."""
-    ours, others = Run("**dask_dml**"), {peer: Run(peer) for peer in work.peers if python}
+    ours, others = Run("**dask_dml**"), {peer: Run(peer) for peer in peers if python}
     X, y = (np.load(folder / f"{name}.npy", mmap_mode="r") for name in ("X", "y"))
     model, few = make_ours(work.task), slice(WARM_UP_ROWS)
     with cluster() as client, ExitStack() as stack:
@@ -155,7 +157,7 @@ def grow_in_turns(work: Work, folder: Path, python: str) -> tuple[Run, dict[str,
             say(f"  ours: {ours.seconds[-1]:.3g} s")
             for peer, process in list(processes.items()):
                 run = others[peer]
-                if peer in ON_DASK and _is_far_behind(run, [others[each] for each in ON_DASK]):
+                if peer in ON_DASK and _is_far_behind(run, [*others.values()]):
                     continue
                 try:
                     run.seconds.append(process.fit(LIMIT_S)["seconds"])
@@ -172,8 +174,8 @@ def grow_in_turns(work: Work, folder: Path, python: str) -> tuple[Run, dict[str,
 
 
 def _is_far_behind(run: Run, runs: list[Run]) -> bool:
-    """Whether a program took twice as long as the fastest, so that it needs no further turns."""
-    return bool(run.seconds) and run.median_s > 2.0 * min(each.median_s for each in runs)
+    """Whether a program took much longer than another, so that it needs no further turns."""
+    return bool(run.seconds) and run.median_s > 1.4 * min(each.median_s for each in runs)
 
 
 def bench_trees(work: Work, scale: float, python: str) -> Part:
@@ -190,7 +192,12 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
         np.save(folder / "test_X.npy", X[is_held_out])
         (folder / "task.json").write_text(json.dumps(work.task._asdict()))
         del X
-        ours, others = grow_in_turns(work, folder, python)
+        ours, others = grow_in_turns(work, ALONE, folder, python)
+        # Turns of their own, since each idle cluster takes an eighth of a core from all others.
+        on_dask = [peer for peer in ON_DASK if python and peer in work.peers]
+        if on_dask:
+            again, found = grow_in_turns(work, on_dask, folder, python)
+            others |= found
     figures = []
     if python:
         lightgbm, quantised = (others[peer] for peer in ALONE)
@@ -201,9 +208,9 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
             what, compare, unit, target = work.quality
             value = compare(test_y, ours.probability, lightgbm.probability)
             figures.append(Figure(f"{title}, {what}", value, unit, target, ""))
-    if on_dask := [others[peer] for peer in ON_DASK if peer in others]:
+    if on_dask:
         what = f"{title}, time over the faster of {' and '.join(ON_DASK)}"
-        figures.append(_compare_times(what, ours, on_dask, 0.7))
+        figures.append(_compare_times(what, again, [others[peer] for peer in on_dask], 0.7))
     contenders = []
     for run in (ours, *others.values()):
         if run.probability is not None:
