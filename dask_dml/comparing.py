@@ -17,11 +17,11 @@ from sklearn.utils import _safe_indexing
 
 from dask_dml.data.ingest.rows import compute_known_columns
 from dask_dml.errors import IncompatibleError
-from dask_dml.metrics import evaluate
+from dask_dml.metrics import evaluate, flatten_labels
 from dask_dml.model_selection.keeping import keep_rows
-from dask_dml.model_selection.sharing import number_rows
-from dask_dml.report.metrics import find_known
-from dask_dml.rows import open_rows, take_target
+from dask_dml.model_selection.sharing import as_indices
+from dask_dml.report.metrics import is_known_class
+from dask_dml.rows import open_rows, open_with_target
 from dask_dml.wrappers import ParallelPostFit
 
 
@@ -92,17 +92,18 @@ def compare_models(
     Name: accuracy, dtype: float64
     """
     is_of_classes = _check_models(models)
-    with keep_rows(*take_target(X, y)) as (features, target):
+    with keep_rows(*open_with_target(X, y)) as (features, target):
         return _compare(models, features, target, cv, is_of_classes)
 
 
 def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.DataFrame:
     main = "log_loss" if is_of_classes else "rmse"
     rows = open_rows(X, y)
-    target, _ = rows.target_and_weight(next(iter(models.values())))
-    labels = compute_known_columns(y=target)["y"]
+    first = next(iter(models.values()))
+    target, _ = rows.target_and_weight(first)
+    labels = flatten_labels(first, compute_known_columns(y=target)["y"])
     splits = [
-        (np.sort(number_rows(train)), np.sort(number_rows(test)))  # each partition is read once
+        (np.sort(as_indices(train)), np.sort(as_indices(test)))  # each partition is read once
         for train, test in check_cv(cv, labels, classifier=is_of_classes).split(labels, labels)
     ]
     if is_of_classes:
@@ -134,14 +135,15 @@ def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.Da
 
 def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
     """Leave out test rows whose class the training rows lack: no model has a loss for them."""
-    known = [find_known(pd.unique(labels[train]), labels[test]) for train, test in splits]
+    known = [is_known_class(pd.unique(labels[train]), labels[test]) for train, test in splits]
+    known = [own if own.any() else ~own for own in known]  # `evaluate` says what is wrong
     left_out = np.concatenate(
         [labels[test[~own]] for (_, test), own in zip(splits, known, strict=True)]
     )
     if len(left_out):
         warnings.warn(
-            f"{len(left_out):,} test rows do not count, since the training rows of their fold lack "
-            f"their class: {sorted({*left_out.tolist()})[:5]}. To count them, join rare classes",
+            f"Test rows whose class is not in the training rows do not count: {len(left_out):,} of "
+            f"{sorted({*left_out.tolist()})[:5]}. To count them, merge rare classes",
             UserWarning,
             stacklevel=4,
         )

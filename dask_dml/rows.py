@@ -93,7 +93,7 @@ def open_rows(
     return Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
 
 
-def take_target(X: Any, y: Any) -> tuple[Any, Any]:
+def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
     """Open a table, which may be in files, and take the target out of it if y names a column."""
     X = open_rows(X, reads_files=True).X
     if not (isinstance(y, str) and hasattr(X, "columns")):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import field, replace
 from functools import partial
@@ -175,7 +176,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
         none = self._find_result(method, blocks, frame)
-        apply = partial(_apply, deepcopy(model), method, none)  # a later fit changes the model
+        with suppress(TypeError):  # a model with a lock or a session has no copy
+            model = deepcopy(model)  # a later fit must not change lazy results
+        apply = partial(_apply, model, method, none)
         if hasattr(none, "iloc"):
             import dask.dataframe as dd
 
@@ -210,7 +213,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if isinstance(found, list):
             raise IncompatibleError(
                 f"{type(model).__name__}.{method} returns a matrix for each of several targets, "
-                "and lazy rows can have only one: wrap a model of each target"
+                "and lazy predictions have one target: wrap one model for each target"
             )
         return found[:0]
 
@@ -323,7 +326,7 @@ class Incremental(ParallelPostFit):
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])
-        is_cut_alike = lengths is None  # unlike an array, whose chunks tell nothing of a frame
+        shares_partitions = lengths is None  # a Series is partitioned like X; an array may not be
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
             (column,) = lazy_arrays(y=y).values()  # without the computation of X
@@ -332,7 +335,11 @@ class Incremental(ParallelPostFit):
             classes = np.unique(np.concatenate(labels))
         for name, array in arrays.items():
             # Otherwise X would be read to count its rows. `partial_fit` refuses unequal numbers.
-            if is_cut_alike and known_lengths(array) is None and array.numblocks[0] == len(lengths):
+            if (
+                shares_partitions
+                and known_lengths(array) is None
+                and array.numblocks[0] == len(lengths)
+            ):
                 chunks = lengths, *array.chunks[1:]
                 arrays[name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
         arrays = align_row_chunks(**arrays)

@@ -135,7 +135,7 @@ def test_a_class_of_one_row_does_not_count():
     X = np.arange(100.0)[:, None] % 10
     y = np.where(X[:, 0] > 4, "high", "low").astype(object)
     y[0] = "odd"
-    with pytest.warns(UserWarning, match=r"1 test rows do not count.*\['odd'\]"):
+    with pytest.warns(UserWarning, match=r"do not count: 1 of \['odd'\]"):
         found = dml.compare_models({"linear": LogisticRegression()}, X, y)
     assert found["accuracy"]["linear"] == 1.0
 

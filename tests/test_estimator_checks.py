@@ -96,5 +96,5 @@ def test_an_estimator_passes_scikit_learns_checks(estimator, check):
     ],
     expected_failed_checks=failures,
 )
-def test_a_relative_of_these_passes_scikit_learns_checks(estimator, check):
+def test_a_further_estimator_passes_scikit_learns_checks(estimator, check):
     check(estimator)

@@ -239,11 +239,9 @@ class GraphLoader:
     graph: Mapping[Any, Any]
     keys: tuple[Any, ...]
 
-    @classmethod
-    def cut(cls, graph: Mapping[Any, Any], parts: Sequence[Delayed]) -> GraphLoader:
-        """Make a loader with only those tasks of a graph that some parts need."""
-        keys = [part.key for part in parts]
-        return cls(dict(cull(graph, keys)[0]), tuple(keys))
+    def culled(self) -> GraphLoader:
+        """Return a loader with only the tasks that its keys need."""
+        return GraphLoader(dict(cull(self.graph, [*self.keys])[0]), self.keys)
 
     def __call__(self) -> RawBlock:
         return make_raw_block(dask.get(self.graph, [*self.keys]))
@@ -390,7 +388,7 @@ class DaskSource:
         if self.is_on_cluster:
             return [partial(fetch_block, chunk) for chunk in chunks]
         graph = merge_graphs(chunks)
-        return [GraphLoader.cut(graph, chunk) for chunk in chunks]
+        return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
 
 
 def needs_cluster(graph: Mapping[Any, Any]) -> bool:

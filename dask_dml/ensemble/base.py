@@ -210,7 +210,7 @@ class TreeEstimator(RunParameters, Estimator):
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
         table = find_table(rows.X)
         if first is None:
-            self.is_categorical_ = find_categories(table, rows.names, self.categorical_features)
+            self.is_categorical_ = find_categories(rows.X, rows.names, self.categorical_features)
             self._levels = FrameLevels.learn(table, self.is_categorical_)
         else:
             self._check_names(table)
@@ -293,7 +293,7 @@ class TreeEstimator(RunParameters, Estimator):
             return X  # opened before
         check_is_fitted(self)
         X = open_rows(X).X
-        if self._levels.has_indicators(X):  # these get the names of the fit when they are joined
+        if self._levels.has_indicators(X):  # only joined indicators have the names of the fit
             return super()._open_rows(self._levels.encode(X), y, sample_weight)
         rows = super()._open_rows(X, y, sample_weight)
         return replace(rows, X=self._levels.encode(rows.X))

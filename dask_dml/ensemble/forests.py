@@ -155,7 +155,8 @@ class BaseForest(TreeEstimator):
         trees = replace(state.trees, values=state.trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
         variance = 1.0  # the loss of classes is the share of mistakes
-        if state.found is not None and not is_classifier(self):
+        if not is_classifier(self):
+            assert state.found is not None
             shift = survey.target_moment1 / survey.weight - state.baseline[0]
             variance = state.found.scatter / survey.weight - shift**2
         self.oob_score_ = 1.0 - state.value / (variance if variance > 0.0 else 1.0)

@@ -49,9 +49,7 @@ class TreeParameters:
     share_of_columns: float = 1.0  # drawn at random for each node
     min_rows_to_split: int = 2
     pure_value: float = math.inf  # absolute value of nodes whose rows are all alike
-    largest_value: float = (
-        math.inf
-    )  # limit of the absolute value of a leaf, before the learning rate
+    largest_value: float = math.inf  # absolute, of a leaf before the learning rate
     groups: tuple[frozenset[int], ...] = ()  # columns that may act together; empty if all may
 
     @property

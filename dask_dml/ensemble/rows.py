@@ -76,7 +76,7 @@ class LossSums:
 
     losses: Array  # shape (2, 2)
     measures: Array  # shape (trees, 3, 2)
-    scatter: float = 0.0  # forests only: weighted squares of the target less the baseline
+    scatter: float = 0.0  # forests only: sum of weight * (target - baseline) ** 2
 
     def __add__(self, other: Self) -> Self:
         measures = np.maximum(self.measures, other.measures)

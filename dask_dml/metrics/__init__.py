@@ -63,7 +63,7 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
 class ScoredRows(NamedTuple):
     """Targets, scores of a classifier or predictions of a regressor, and weights if given.
 
-    ``answers`` are the predicted classes, if they may be others than those with the highest score.
+    ``answers`` is the result of `predict`, or None if that is the class with the highest score.
     """
 
     y: NDArray[Any]
@@ -116,7 +116,7 @@ def compute_scores(model: Any, X: Any) -> Any:
             f"{type(last).__name__} was fitted on the single class {last.classes_.tolist()}, so "
             "there is nothing to measure: fit it on rows of at least two classes"
         )
-    if _has_log_odds(last) or not hasattr(model, "predict_proba"):
+    if _returns_log_odds(last) or not hasattr(model, "predict_proba"):
         return model.decision_function(X)
     logarithms = np.log(np.maximum(model.predict_proba(X), np.finfo(float).eps))
     return logarithms[:, 1] - logarithms[:, 0] if logarithms.shape[1] == 2 else logarithms
@@ -125,10 +125,10 @@ def compute_scores(model: Any, X: Any) -> Any:
 def compute_answers(model: Any, X: Any) -> Any:
     """Return the predicted classes; None if they are known to be those with the highest score."""
     *_, last = find_steps(model)
-    return model.predict(X) if is_classifier(model) and not _has_log_odds(last) else None
+    return model.predict(X) if is_classifier(model) and not _returns_log_odds(last) else None
 
 
-def _has_log_odds(model: Any) -> bool:
+def _returns_log_odds(model: Any) -> bool:
     """Whether `decision_function` returns log-odds, which keep more digits than probabilities."""
     return bool(getattr(model, "_has_log_odds", False))
 

@@ -43,6 +43,7 @@ logger = logging.getLogger(__name__)
 
 # Share of the memory that kept rows may fill. Fits need as much again for transformed rows.
 _KEPT_SHARE = 0.25
+_FEW_PARTS = 4
 _KIND = {"kind": "result", "version": __version__}
 
 
@@ -77,10 +78,11 @@ def _keep(given: list[Any], files: ExitStack) -> list[Any]:
         graph = merge_graphs([tuple(parts)])
         room_bytes = _KEPT_SHARE * sum(worker.memory_bytes for worker in current_workers())
         sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
-        if needs_cluster(graph) or sum(run(sizes, is_local=False)) <= room_bytes:
+        is_bound = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
+        if is_bound or sum(map(max, run(sizes, is_local=False))) <= room_bytes:
             kept = iter(dask.persist(*parts))
         else:
-            kept = iter(_write_parts(parts, graph, files.enter_context(_naming_files(client))))
+            kept = iter(_write_parts(parts, graph, files.enter_context(_temporary_prefix(client))))
     found = list(given)
     for n, grid in zip(lazy, grids, strict=True):
         for place in np.ndindex(grid.shape):
@@ -93,12 +95,20 @@ def _split(values: Any) -> NDArray[Any]:
     return np.array(values.to_delayed(optimize_graph=False))
 
 
-def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> Any:
-    """Return the memory of an array; if the shape does not tell, a task that measures one part."""
+def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> bool:
+    """Whether a part needs many tasks of the others, so that no worker can compute it alone."""
+    parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
+    most = len(graph) / _FEW_PARTS
+    return any(len(GraphLoader(graph, (part.key,)).culled().graph) > most for part in parts)
+
+
+def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
+    """Return the size of an array in bytes, or tasks that estimate it from single parts."""
     is_dense = type(values._meta) is np.ndarray and values.dtype != object
     if is_dense and not np.isnan(values.nbytes):
-        return values.nbytes
-    return delayed(_measure_nbytes)(parts.flat[parts.size // 2], parts.size)
+        return [values.nbytes]
+    numbers = sorted({0, parts.size // 2, parts.size - 1})  # some may be empty
+    return [delayed(_measure_nbytes)(parts.flat[number], parts.size) for number in numbers]
 
 
 def _measure_nbytes(part: Any, n_parts: int) -> int:
@@ -117,8 +127,8 @@ def _collect(like: Any, parts: NDArray[Any]) -> Any:
 
 
 @contextmanager
-def _naming_files(client: Any) -> Iterator[Path]:
-    """Yield the beginning of the names of temporary files, which are removed afterwards.
+def _temporary_prefix(client: Any) -> Iterator[Path]:
+    """Yield a prefix for the paths of temporary files, which are removed afterwards.
 
     On a cluster they are in each worker's own folder, which Dask removes if the worker dies.
     """
@@ -142,7 +152,7 @@ def _naming_files(client: Any) -> Iterator[Path]:
 def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path) -> list[Delayed]:
     """Write parts to temporary files, and return the tasks that read them."""
     files = [
-        _PartFile(Path(f"{name}-{number}"), GraphLoader.cut(graph, [part]))
+        _PartFile(Path(f"{name}-{number}"), GraphLoader(graph, (part.key,)))
         for number, part in enumerate(parts)
     ]
     write, read = delayed(_write, pure=False), delayed(_PartFile.read, pure=False)
@@ -155,6 +165,10 @@ class _PartFile:
 
     def __init__(self, name: Path, compute: GraphLoader) -> None:
         self.name, self._compute = name, compute
+
+    def __reduce__(self) -> Any:
+        # Workers get only the tasks that this part needs.
+        return _PartFile, (self.name, self._compute.culled())
 
     def read(self) -> Any:
         """Return the part; the workers of one machine read each other's files."""
@@ -170,7 +184,7 @@ class _PartFile:
 
 def _write(name: Path, part: Any) -> None:
     path = worker_folder() / name
-    if not path.is_absolute():  # this is the client of the cluster
+    if not (path.is_absolute() and path.parent.is_dir()):  # on a client, or after the search
         return
     draft = Path(f"{path}-{uuid4().hex}")
     try:
@@ -203,7 +217,7 @@ class Results:
 
     def _find(self, fit: Sequence[Any]) -> Place:
         """Return the place of a fit's result, which is the same in every process."""
-        return self._place.at(f"fit-{tokenize(self._rows, _describe(fit))}")
+        return self._place.at(f"fit-{tokenize(self._rows, _checkpoint_key(fit))}")
 
     def read(self, fit: Sequence[Any]) -> Any:
         """Return the result of a fit, given all that it depends on; None if there is none."""
@@ -219,18 +233,22 @@ class Results:
         save_arrays(self._find(fit), {"record": np.frombuffer(text, np.uint8)}, _KIND, True)
 
 
-def _describe(value: Any) -> Any:
-    """Replace estimators and classes by their names, and scorers by their attributes.
+def _checkpoint_key(value: Any) -> Any:
+    """Replace classes and unfitted estimators by their names, and scorers by their attributes.
 
-    Parameters of estimators are listed apart. Dask tells functions apart by their code.
+    A fit lists the parameters of its estimators itself. Dask tells functions apart by their code.
     """
     if isinstance(value, dict):
-        return {name: _describe(each) for name, each in value.items()}
+        return {name: _checkpoint_key(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
-        return [*map(_describe, value)]
+        return [*map(_checkpoint_key, value)]
     if isinstance(value, _BaseScorer):
-        return _describe([value._score_func, value._sign, value._kwargs, value._response_method])
+        return _checkpoint_key(
+            [value._score_func, value._sign, value._kwargs, value._response_method]
+        )
     if isinstance(value, _PassthroughScorer):
         return "score"
-    kind = value if isinstance(value, type) else type(value)
-    return repr(kind) if kind is value or hasattr(value, "get_params") else value
+    if isinstance(value, type):
+        return repr(value)
+    is_unfitted = hasattr(value, "get_params") and not any(n.endswith("_") for n in vars(value))
+    return repr(type(value)) if is_unfitted else value

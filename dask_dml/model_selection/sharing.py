@@ -46,7 +46,7 @@ _N_JOBS = 1000
 _PENALTIES = ("C", "alpha", "l1_ratio")
 
 
-def number_rows(rows: Any) -> NDArray[np.intp]:
+def as_indices(rows: Any) -> NDArray[np.intp]:
     """Return the numbers of the rows on one side of a split, which may be given as a mask."""
     rows = np.asarray(rows)
     return np.flatnonzero(rows) if rows.dtype == bool else rows
@@ -79,7 +79,7 @@ class _Fit:
     @property
     def split(self) -> Split:
         """Numbers of the rows to train and to test on."""
-        train, test = number_rows(self.options["train"]), number_rows(self.options["test"])
+        train, test = as_indices(self.options["train"]), as_indices(self.options["test"])
         if open_rows(self.X).is_lazy:  # so that each partition is read once
             train, test = np.sort(train), np.sort(test)
         return train, test
@@ -188,8 +188,8 @@ class SharedPasses(ParallelBackendBase):
         with parallel_config(backend=self._separate):
             self._run_together(fits)
             for group in _divide(fits, by_split=True):
-                with ExitStack() as kept:
-                    if shared := _encode_once([fits[job] for job in group], kept):
+                with ExitStack() as stack:
+                    if shared := _encode_once([fits[job] for job in group], stack):
                         encoded = dict(zip(group, shared, strict=True))
                         self._run_together(encoded)
                         self._run_separately(encoded)
@@ -279,11 +279,11 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     return results
 
 
-def _encode_once(fits: Sequence[_Fit], kept: ExitStack) -> Sequence[_Fit] | None:
+def _encode_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | None:
     """Return fits of the last step to rows that the steps before it have transformed once.
 
     The given fits have the same split, and the same parameters of these steps, which learn from the
-    training rows. The transformed rows are ``kept`` until that stack is closed. None says that the
+    training rows. The transformed rows are kept until the ``stack`` closes. None says that the
     fits have nothing to share.
     """
     first, options = fits[0], fits[0].options
@@ -312,7 +312,7 @@ def _encode_once(fits: Sequence[_Fit], kept: ExitStack) -> Sequence[_Fit] | None
         if steps:
             target = None if y is None else _safe_indexing(y, train)
             X = clone(Pipeline(steps)).fit(_safe_indexing(X, train), target).transform(X)
-        (X,) = kept.enter_context(keep_rows(X))
+        (X,) = stack.enter_context(keep_rows(X))
     except (ValueError, TypeError, DaskDMLError):
         return None  # separate fits tell for each candidate what is wrong
     known |= {"train": train, "test": test}

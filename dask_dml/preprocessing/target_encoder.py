@@ -150,7 +150,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
 
 def _check_folds(column: Any, sums: pd.DataFrame) -> None:
-    """Refuse an index that follows a column, so that other folds have no rows of a level."""
+    """Refuse an index that puts all rows of a level into one fold."""
     by_level = sums.groupby("level").agg(n=("n", "sum"), n_groups=("group", "nunique"))
     is_apart = (by_level["n_groups"] == 1) & (by_level["n"] >= N_GROUPS)
     if by_level["n"][is_apart].sum() > 0.5 * by_level["n"].sum():

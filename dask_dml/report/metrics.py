@@ -34,9 +34,9 @@ def classification_metrics(
         counted = sample_weight > 0.0
         y, scores, sample_weight = y[counted], scores[counted], sample_weight[counted]
         predicted = predicted[counted]
-    known = find_known(classes, y)
+    known = is_known_class(classes, y)
     if not known.all():
-        raise unknown_classes(classes, y[~known])
+        raise unknown_classes_error(classes, y[~known])
     codes = np.searchsorted(classes, y)
     is_binary, rows = scores.ndim == 1, np.arange(len(y))
     if is_binary:
@@ -82,18 +82,18 @@ def find_answers(
 ) -> NDArray[np.intp]:
     """Return the number of each row's predicted class: by ``answers``, or by the highest score."""
     if answers is not None:
-        return np.searchsorted(classes, answers)
+        return np.searchsorted(classes, np.ravel(answers))
     return (scores > 0.0).astype(np.intp) if scores.ndim == 1 else scores.argmax(axis=1)
 
 
-def find_known(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
+def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
     """Return which labels are among the classes of a model."""
     if y.dtype.kind in "biuf" and classes.dtype.kind in "biuf":
         return np.isin(y, classes)
     return np.asarray(pd.Index(y, dtype=object).isin(classes.tolist()))  # NumPy is slow for objects
 
 
-def unknown_classes(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
+def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
     """Make the error for labels that are not among the classes of a model."""
     more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
     return DataError(

@@ -189,7 +189,7 @@ def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
     np.testing.assert_allclose(model.predict(X), expected, atol=1e-5)
     assert model.score(dataset[:3_000]) == pytest.approx(model.score(X[:3_000], y[:3_000]))
     dml.write_report(model, tmp_path / "report.html", dataset)
-    assert HistGradientBoostingRegressor(**SETTINGS).fit(dataset[::2]).n_features_in_ == 2
+    assert model.set_params(categorical_features=None).fit(dataset[::2]).n_features_in_ == 2
 
 
 def test_codes_in_place_of_categories_are_refused(stored_shops):

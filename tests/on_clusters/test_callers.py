@@ -124,7 +124,7 @@ SCRIPT = """
     [
         "LogisticRegression(solver='gd', tol=1e-15, max_iter=20)",
         "HistGradientBoostingClassifier(max_iter=20)",
-        pytest.param("RandomForestClassifier(20)", marks=pytest.mark.slow),
+        "RandomForestClassifier(20)",
     ],
 )
 @pytest.mark.slow

@@ -101,12 +101,9 @@ def learnt(model):
     "model",
     [
         "LogisticRegressionCV(Cs=3, cv=3)",
-        pytest.param(
-            "LogisticRegressionCV(Cs=3, cv=3, l1_ratios=(0.5,), solver='saga')",
-            marks=pytest.mark.slow,
-        ),
+        "LogisticRegressionCV(Cs=3, cv=3, l1_ratios=(0.5,), solver='saga')",
         "SGDClassifier(max_iter=6, tol=None)",
-        pytest.param("HistGradientBoostingClassifier(max_iter=6)", marks=pytest.mark.slow),
+        "HistGradientBoostingClassifier(max_iter=6)",
     ],
 )
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from uuid import uuid4
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
+import pandas as pd
 import pytest
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
@@ -73,7 +74,7 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
     monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
     np.testing.assert_allclose(search.fit(X, y).cv_results_["mean_test_score"], expected)
-    assert len([*tmp_path.iterdir()]) <= 8 + 1  # one part of a frame is read for its size
+    assert len([*tmp_path.iterdir()]) <= 8 + 3  # three parts of a frame are read for its size
     assert seen[-1] == 2 * 8
     wait_until(lambda: not any(client.run(find_files).values()), "the files are removed")
 
@@ -84,3 +85,11 @@ def test_several_jobs_share_the_rows_that_workers_keep():
     search = GridSearchCV(GaussianNB(), {"var_smoothing": [1e-9, 1.0]}, cv=2, n_jobs=2)
     assert search.fit(X, X[:, 0] > 0).best_score_ > 0.8
     assert cross_val_predict(GaussianNB(), X, X[:, 0] > 0, cv=2, n_jobs=2).shape == (2_000,)
+
+
+def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
+    X = dd.from_pandas(table, npartitions=8).shuffle("b")
+    monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
+    monkeypatch.delattr(keeping, "_write_parts")
+    assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8

@@ -325,7 +325,7 @@ class WordEncoder:
 
         hashing = HashingVectorizer(n_features=self.width, dtype=np.float32)
         texts = [value if isinstance(value, str) else "" for value in values]
-        if texts:  # scikit-learn refuses none
+        if texts:  # scikit-learn refuses an empty list
             numbers[:] = hashing.transform(texts).toarray()
         return np.zeros(len(texts), bool)
 

@@ -23,7 +23,14 @@ from dask_dml.matrix.categorical import NO_CATEGORY, CategoricalBlock
 
 
 def find_categories(X: Any, names: Sequence[str] | None, chosen: Any) -> NDArray[np.bool_] | None:
-    """Mark the columns with categories, by scikit-learn's rules; None if there are none."""
+    """Mark the columns with categories, by scikit-learn's rules; None if there are none.
+
+    The categories of a dataset are always marked.
+    """
+    if _get_categories(X):
+        table = find_table(X)
+        marks = (find_categories(table, None, each) for each in (chosen, "from_dtype"))
+        return np.asarray(np.any([each for each in marks if each is not None], axis=0))
     if is_dask_frame(X) or is_frame(X):
         like = X._meta if is_dask_frame(X) else X.iloc[:0]
     elif chosen is None or isinstance(chosen, str):
@@ -35,32 +42,39 @@ def find_categories(X: Any, names: Sequence[str] | None, chosen: Any) -> NDArray
     return found
 
 
-def as_table(block: CategoricalBlock, names: Sequence[Any]) -> pd.DataFrame:
-    """Return a block as a frame, with one column of categories for each group of indicators."""
+def as_table(
+    block: CategoricalBlock, names: Sequence[Any], titles: Sequence[str] = ()
+) -> pd.DataFrame:
+    """Return a block as a frame, with one column of categories for each group of indicators.
+
+    Indicators are named "title=level". By default, a title ends at the first equals sign.
+    """
     table = pd.DataFrame(block.numbers, columns=[*names[: block.numbers.shape[1]]])
-    for codes, start, size in zip(block.codes.T, block.offsets, block.sizes, strict=True):
+    for j, (start, size) in enumerate(zip(block.offsets, block.sizes, strict=True)):
         group = [str(name) for name in names[start : start + size]]
-        title = group[0].partition("=")[0]  # levels such as "<=50K" have the sign too
+        title = titles[j] if titles else group[0].partition("=")[0]
         levels = [name.removeprefix(f"{title}=") for name in group]
-        title = f"{title}: levels" if title in table else title
-        table[title] = pd.Categorical.from_codes(codes, pd.Index(levels))
+        while title in table:
+            title = f"{title}: levels"
+        table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(levels))
     return table
 
 
 def find_table(X: Any) -> Any:
     """Return an empty frame like the rows of a dataset with categories; other rows as they are."""
-    sizes = _count_levels(X)
-    if not sizes:
+    categories = _get_categories(X)
+    if not categories:
         return X
+    sizes = tuple(map(len, categories.values()))
     numbers, codes = np.empty((0, X.n_columns - sum(sizes))), np.empty((0, len(sizes)), np.int32)
-    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names)
+    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, [*categories])
 
 
-def _count_levels(X: Any) -> tuple[int, ...]:
-    """Count the levels of each column that a dataset, or a selection of its rows, has as codes."""
+def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
+    """Return the levels of each column that a dataset, or a selection of its rows, has as codes."""
     if not hasattr(X, "feature_names") or hasattr(X, "owners"):
-        return ()
-    return tuple(map(len, getattr(getattr(X, "dataset", X), "categories", {}).values()))
+        return {}
+    return getattr(getattr(X, "dataset", X), "categories", {})
 
 
 @dataclass(frozen=True)
@@ -109,7 +123,7 @@ class FrameLevels:
 
     def has_indicators(self, X: Any) -> bool:
         """Whether rows have a column for each level, which `encode` joins into one."""
-        return bool(self.names) and (isinstance(X, NamedBlock) or bool(_count_levels(X)))
+        return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
 
     def encode(self, X: Any) -> Any:
         """Return rows with numbers in place of levels; lazily if the rows are lazy."""
@@ -117,7 +131,7 @@ class FrameLevels:
             return X
         if is_dask_frame(X):
             return map_partitions(self.encode, X)
-        if _count_levels(X):
+        if _get_categories(X):
             return self._encode_dataset(X)
         if isinstance(X, NamedBlock):
             X = as_table(X, [*X.columns])
@@ -152,7 +166,9 @@ class FrameLevels:
     def _encode_dataset(self, dataset: Any) -> Any:
         """Return a dataset with one column of numbers for each group of indicators."""
         names, X, found = [*find_table(dataset).columns], dataset.X, copy(dataset)
-        encode: Any = partial(self._encode_block, dataset.feature_names)
+        encode: Any = partial(
+            self._encode_block, dataset.feature_names, [*_get_categories(dataset)]
+        )
         chunks, meta = (X.chunks[0], (len(names),)), np.empty((0, 0))
         vars(found).update(
             X=X.map_blocks(encode, chunks=chunks, meta=meta),
@@ -163,5 +179,5 @@ class FrameLevels:
         )
         return found
 
-    def _encode_block(self, names: Sequence[str], block: CategoricalBlock) -> NDArray[np.float64]:
-        return np.asarray(self.encode(as_table(block, names)), np.float64)
+    def _encode_block(self, names: Sequence[str], titles: Sequence[str], block: Any) -> Any:
+        return np.asarray(self.encode(as_table(block, names, titles)), np.float64)

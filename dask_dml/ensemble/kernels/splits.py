@@ -178,11 +178,11 @@ def _find_gains(
 
 
 @inlined
-def _count_larger(found: Array, size: int, least: float) -> int:
-    """Count the gains above a least one, which takes much less time than finding the largest."""
+def _count_larger(found: Array, size: int, threshold: float) -> int:
+    """Count the gains above a threshold, which takes much less time than finding the largest."""
     n_larger = 0
     for b in range(size):
-        n_larger += found[b] > least
+        n_larger += found[b] > threshold
     return n_larger
 
 

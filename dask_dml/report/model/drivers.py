@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import copy, deepcopy
@@ -37,7 +36,7 @@ _MOST_POINTS, _MOST_LEVELS = 12, 8
 _N_FITS, _N_DRAWS = 20, 100
 # Fits of slow models end after some seconds; the spread of fewer than five says nothing.
 _FITS_S, _FEWEST_FITS = 10.0, 5
-# So few steps from the solution for all rows have the spread of whole fits (Andrews 2002).
+# Two Newton steps from the model vary as much as complete fits do (Andrews 2002).
 _NEWTON_STEPS = 2
 # Units of SHAP values, by the link of the trees.
 _UNITS = {
@@ -55,9 +54,7 @@ def find_drivers(steps: FittedSteps, sample: Sample, n_fitted: int | None) -> di
 
     ``n_fitted`` is the number of rows of the fit, if it is known.
     """
-    with warnings.catch_warnings(), dask.config.set({"dml.progress": False}):
-        # The pass over all rows has given those about rows, and small fits give others.
-        warnings.simplefilter("ignore")
+    with dask.config.set({"dml.progress": False}):
         importances = _shuffle_columns(steps, sample)
         least = _LEAST_SHARE * max((each[1] for each in importances), default=0.0)
         main = [name for name, mean, _ in importances[:_MOST_EFFECTS] if mean > max(least, 0.0)]
@@ -141,7 +138,7 @@ class _Way(NamedTuple):
     part: str
     at: Sequence[Any]
     columns: Sequence[pd.Series[Any]]
-    n_more: int = 0  # rarer levels, which are left out
+    has_more: bool = False  # whether rarer levels are left out
 
 
 def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
@@ -151,7 +148,7 @@ def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
         yield from _vary_times(column, times)
         return
     codes, levels = factorise(column)
-    numbers, n_more = steps.read_numbers(column), 0
+    numbers, has_more = steps.read_numbers(column), False
     if numbers is not None and len(levels) > _MOST_LEVELS:
         rows = np.argsort(numbers)[: int(np.isfinite(numbers).sum())]
         # Half of the points are where most rows are, the others in equal distances.
@@ -171,9 +168,9 @@ def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
             most = most[np.argsort(numbers[first[most]])]
         rows, names = first[most], [*map(level_name, levels), MISSING]
         kind, at = "levels", [names[code] for code in known[most]]
-        n_more = len(known) - len(most)
+        has_more = len(known) > len(most)
     if len(rows) > 1:
-        yield _Way(kind, "", at, [column.take(np.full(len(column), row)) for row in rows], n_more)
+        yield _Way(kind, "", at, [column.take(np.full(len(column), row)) for row in rows], has_more)
 
 
 def _vary_times(column: pd.Series[Any], times: Any) -> Iterator[_Way]:
@@ -229,7 +226,7 @@ def _find_effect(
         "part": way.part,
         "kind": way.kind,
         "at": way.at,
-        "more": way.n_more,
+        "more": way.has_more,
         "means": means,
         "errors": None if errors is None else errors * versions[0][1],
     }
@@ -266,7 +263,7 @@ def _find_versions(
             version = deepcopy(start).fit(_safe_indexing(encoded, rows), y[rows], **options)
         except (ValueError, ArithmeticError):  # such as rows of one class
             continue
-        if _goes_on_by_newton(version):
+        if _is_warm_newton(version):
             start.set_params(max_iter=_NEWTON_STEPS)
         if not steps.is_classifier or len(version.classes_) == len(last.classes_):
             found.append((version, factor))
@@ -285,7 +282,7 @@ def _restart(last: Any) -> Any:
     return deepcopy(last).set_params(warm_start=True)
 
 
-def _goes_on_by_newton(fitted: Any) -> bool:
+def _is_warm_newton(fitted: Any) -> bool:
     """Whether a fit took Newton steps from the solution of an earlier one."""
     is_warm = getattr(fitted, "warm_start", False) and hasattr(fitted, "history_")
     return bool(is_warm and fitted.history_.attrs["solver"] == "newton")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -56,7 +57,10 @@ def find_results(
     steps: FittedSteps, tested: TestedRows, target: str, n_fitted: int | None
 ) -> dict[str, Any]:
     """Return everything that `report.html` draws of test rows."""
-    with ThreadPoolExecutor(1) as pool:  # the sample and all rows take about equally long
+    # Metrics and drivers take about equally long, so they are computed side by side.
+    with warnings.catch_warnings(), ThreadPoolExecutor(1) as pool:
+        # The pass over all rows has warned of the rows already, and small fits warn in vain.
+        warnings.simplefilter("ignore")
         measured = pool.submit(_measure_all_rows, steps, tested, target)
         drivers = None
         if tested.sample is not None and _has_one_target(steps, tested.scored):
@@ -74,7 +78,8 @@ def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> di
         order = np.argsort(scored.scores)
         scored = ScoredRows._make(None if each is None else each[order] for each in scored)
     metrics, constant = _compare_with_constant(steps, scored)
-    is_missing, is_worse = pd.isna(tested.left_out), _is_worse(metrics)
+    loss, is_worse = _compare_losses(metrics)
+    is_missing = pd.isna(tested.left_out)
     answer = _name_answer(steps, target)
     found: dict[str, Any] = {
         "target": target,
@@ -85,6 +90,7 @@ def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> di
         "rows": len(scored.y),
         "missing": int(is_missing.sum()),
         "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
+        "loss": loss,
         "is_worse": is_worse,
     }
     if not _has_one_target(steps, scored):
@@ -140,12 +146,16 @@ def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list
     return rows, answer
 
 
-def _is_worse(metrics: list[Any]) -> bool:
-    """Whether the constant answer has the smaller loss; without a loss, more right answers."""
-    behind = {name: own - constant for name, _, own, constant in metrics}
-    losses = (_METRICS[name][0] for name in ("log_loss", "rmse"))
-    loss = next((name for name in losses if name in behind), "")
-    return bool(behind[loss] > 0.0 if loss else behind[_METRICS["accuracy"][0]] < 0.0)
+def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
+    """Name the model's loss, and say whether it is larger than that of the constant answer.
+
+    Models without probabilities are compared by their wrong answers. A constant without any loss
+    has test rows of a single value, which tell nothing.
+    """
+    values = {name: np.array([own, constant]) for name, _, own, constant in metrics}
+    names = [_METRICS[key][0] for key in ("log_loss", "rmse") if _METRICS[key][0] in values]
+    own, constant = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
+    return names[0] if names else "share of wrong answers", bool(own > constant > 1e-12)
 
 
 def _format(number: float) -> str:

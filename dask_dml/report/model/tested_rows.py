@@ -52,8 +52,8 @@ from dask_dml.metrics import (
     flatten_labels,
     score_rows,
 )
-from dask_dml.report.metrics import find_answers, find_known, unknown_classes
-from dask_dml.rows import Rows, open_rows, take_target
+from dask_dml.report.metrics import find_answers, is_known_class, unknown_classes_error
+from dask_dml.rows import Rows, open_rows, open_with_target
 from dask_dml.runtime import Runtime
 
 _SAMPLE_ROWS = 5_000
@@ -185,13 +185,13 @@ class _Part(NamedTuple):
     like: Any  # the first row, as the model takes it
 
 
-# A part if any of its rows count, and the targets of those that do not.
+# The scored rows of a part (None if there are none), and the targets of the rows that are left out.
 _Outcome = tuple[_Part | None, NDArray[Any]]
 
 
 def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> TestedRows:
     """Apply a model to test rows, reading them once; see `dask_dml.write_report`."""
-    X, y = take_target(X, y)
+    X, y = open_with_target(X, y)
     opened = open_rows(X, y, sample_weight)
     if hasattr(opened.dataset, "owners"):  # only scores may leave their owners
         return TestedRows(score_rows(model, opened.dataset, y, sample_weight))
@@ -206,7 +206,7 @@ def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> T
     if parts:
         return replace(_join(names, parts), left_out=left_out)
     if len(unknown := left_out[pd.notna(left_out)]):
-        raise unknown_classes(steps.last.classes_, unknown)
+        raise unknown_classes_error(steps.last.classes_, unknown)
     raise DataError("X has no rows with a target: give test rows whose y is known")
 
 
@@ -266,7 +266,7 @@ def _test_part(
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
     if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
-        is_known &= find_known(steps.last.classes_, y)
+        is_known &= is_known_class(steps.last.classes_, y)
     left_out = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
     if len(left_out):
         X, y = _safe_indexing(X, is_known), y[is_known]
