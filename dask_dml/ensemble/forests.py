@@ -42,17 +42,19 @@ class VotingRows(GrowingRows):
     """
 
     _scored = slice(1, 2)
+    _travelling = (*GrowingRows._travelling, "_n_votes")
 
-    def _catch_up(self, bins: NDArray[np.uint8], trees: Trees, objective: Objective) -> None:
-        self._baseline = objective.baseline
-        n_outputs, n_rows = len(objective.baseline), len(bins)
-        self._scores, self._n_votes = np.zeros((n_outputs, n_rows)), np.zeros(n_rows, np.int32)
-        one = objective._replace(n_members=1)
-        for first in range(0, len(trees), n_outputs):
+    def _clear_scores(self) -> None:
+        self._scores = np.zeros((len(self._baseline), len(self._is_held_out)))
+        self._n_votes = np.zeros(len(self._is_held_out), np.int32)
+
+    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
+        n_outputs, one = len(self._scores), objective._replace(n_members=1)
+        for start in range(first, len(trees), n_outputs):
             votes = np.zeros_like(self._scores)
-            own = trees.take(first, first + n_outputs)
+            own = trees.take(start, start + n_outputs)
             own.add_predictions(bins, objective.n_narrow, votes)
-            is_unseen = self._draw(one, first)[0] == 0
+            is_unseen = self._draw(one, start)[0] == 0
             self._scores += votes * is_unseen
             self._n_votes += is_unseen
 

@@ -1,7 +1,7 @@
 """The rows of a block while trees grow on them, and the queries that grow trees.
 
 Blocks keep the place of every row in the trees that grow, and its score. If a block is lost, both
-are derived again from the finished trees and the splits so far.
+are derived again from the finished trees and the splits so far; if it moves, only the places are.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self
 
@@ -32,7 +33,7 @@ from dask_dml.matrix.sampling import rank_rows
 ROWS = "rows"
 _KEPT = frozenset({"X", "kept"})
 # Rows whose losses are computed together, so that they stay in a processor's cache.
-_PIECE_ROWS = 8192
+_PIECE_ROWS = 16_384
 # Nodes for which memory is added at least.
 _MORE_NODES = 256
 
@@ -197,7 +198,9 @@ class CountNodes(Query[Histograms]):
     def _count(self, blocks: Sequence[Block]) -> Histograms:
         n_counted, objective = [len(nodes) for nodes in self.counted], self.start.objective
         growing: list[GrowingRows] = [block.kept[ROWS] for block in blocks]
-        sums = growing[0].spare.zeros((sum(n_counted), 3, int(self.offsets[-1])), np.int32)
+        for rows in growing:  # or each block that was ever the first would keep some megabytes
+            rows.spare = growing[0].spare
+        sums = growing[0].spare.empty((sum(n_counted), 3, int(self.offsets[-1])), np.int32)
         by_tree = np.split(sums, np.cumsum(n_counted)[:-1])
         with ExitStack() as locked:
             for rows, block in zip(growing, blocks, strict=True):
@@ -208,10 +211,11 @@ class CountNodes(Query[Histograms]):
             ):
                 part_blocks(growing, t, splits, objective.n_narrow)
                 bins = [self._find_bins(rows, t) for rows in growing]
-                addresses = [rows.addresses(t, b) for rows, b in zip(growing, bins, strict=True)]
+                addresses = np.array([rows.addresses[t] for rows in growing])
+                addresses[:, 1] = [each.ctypes.data for each in bins]
                 layout = bins[0].shape[1], self._n_narrow, self.scales[t].curvature_bits
                 nodes = np.array(counted, np.int64)
-                add_histograms(np.array(addresses), *layout, nodes, self.offsets, own)
+                add_histograms(addresses, *layout, nodes, self.offsets, own)
         return Histograms(sums)
 
     @property
@@ -246,7 +250,7 @@ def part_blocks(growing: Sequence[GrowingRows], t: int, splits: Splits, n_narrow
     for rows in growing:
         rows.make_room(t, n_splits)
     part_rows(
-        np.array([rows.addresses(t, rows.bins) for rows in growing]),
+        np.array([rows.addresses[t] for rows in growing]),
         n_narrow,
         np.array(n_done) - splits.first,
         *splits[:3],
@@ -265,13 +269,12 @@ class GrowingRows:
 
     # Groups of rows whose scores a tree changes: 0 are those that it grew from, 1 the others.
     _scored = slice(0, 2)
+    # Attributes that go along to a disk or another worker: it takes all trees to compute them.
+    _travelling: tuple[str, ...] = ("_n_finished", "_baseline", "_scores")
 
     def __init__(self, encoded: EncodedTarget, first: int, is_held_out: NDArray[np.bool_]) -> None:
         self._encoded, self._first, self._is_held_out = encoded, first, is_held_out
-        self._forget()
-
-    def _forget(self) -> None:
-        self.lock, self.spare = threading.Lock(), SpareMemory()
+        self.lock, self._scoring, self.spare = threading.Lock(), threading.Lock(), SpareMemory()
         self._n_finished = -1  # trees in the scores; -1 if they have to be computed anew
         self.bins = self._copy = np.empty((0, 0), np.uint8)
         self._scores = np.empty((0, 0))  # shape (K, n)
@@ -281,15 +284,22 @@ class GrowingRows:
         # Where the rows of each node stand in the order: those that are counted, and the others.
         # Shape (nodes, 2, 2), of which 2 * splits + 1 are in use.
         self._spans: list[NDArray[np.int64]] = []
-        self.n_splits: list[int] = []
+        self.n_splits: list[int] = []  # empty until trees are started here
+        self.addresses: list[tuple[int, ...]] = []
         self._is_packed = False
 
-    def __getstate__(self) -> tuple[Any, ...]:
-        return self._encoded, self._first, self._is_held_out
+    def __reduce__(self) -> tuple[Any, ...]:
+        known = {}
+        # Dask pickles in the event loop of its worker, which must not wait.
+        if self._scoring.acquire(blocking=False):
+            try:
+                known = deepcopy({k: v for k, v in vars(self).items() if k in self._travelling})
+            finally:
+                self._scoring.release()
+        return type(self), (self._encoded, self._first, self._is_held_out), known
 
-    def __setstate__(self, state: tuple[Any, ...]) -> None:
-        self._encoded, self._first, self._is_held_out = state
-        self._forget()
+    def __setstate__(self, known: dict[str, Any]) -> None:
+        vars(self).update(deepcopy(known))  # arrays from the network may be read-only
 
     def __sizeof__(self) -> int:
         """Count what will be kept: Dask asks once, before trees grow."""
@@ -301,46 +311,59 @@ class GrowingRows:
             return self._start(bins, query)
 
     def _start(self, bins: NDArray[np.uint8], query: StartTrees) -> LossSums:
-        objective, n_known = query.objective, self._count_known(query.objective)
+        objective = query.objective
         n_rows, n_trees = len(bins), len(objective.baseline) * objective.n_members
-        has_grown = bool(query.last) and n_known == query.n_finished - len(query.last)
-        if not has_grown and n_known != query.n_finished and query.trees is None:
-            raise BehindError
-        self._n_finished = -1  # in case memory runs out before all is done
+        with self._scoring:
+            self._update_scores(bins, query)
         if self.bins is not bins:
             self.bins = np.ascontiguousarray(bins)
             self._copy = np.ascontiguousarray(bins.T).T if objective.has_copy else self.bins
-        if has_grown:
-            for t, (splits, leaves) in enumerate(query.last):
-                part_blocks([self], t, splits, objective.n_narrow)
-                self._add_leaves(t, leaves)
-        elif n_known != query.n_finished:
-            assert query.trees is not None
-            self._catch_up(bins, query.trees, objective)
         if self._order.shape != (n_trees, n_rows):
             self._memory = np.empty((n_trees, 2 * n_rows), np.int32)
             self._order = np.empty((n_trees, n_rows), np.int32)
         draws = self._draw(objective, query.n_finished)
-        self._spans, self.n_splits = [], [0] * n_trees
+        self._spans = []
         for t, order in enumerate(self._order):
             own = draws[t // len(objective.baseline)]
             n_drawn = int(np.count_nonzero(own))
             order_rows(own, order)
             self._spans.append(np.array([[[0, n_drawn], [n_drawn, n_rows]]]))
         found = self._find_derivatives(objective, draws)
-        self._n_finished = query.n_finished
+        self.addresses = [self._locate(t) for t in range(n_trees)]
+        self.n_splits = [0] * n_trees
         return found
+
+    def _update_scores(self, bins: NDArray[np.uint8], query: StartTrees) -> None:
+        """Add the trees that the scores lack: by the places of the rows, or else by predicting."""
+        objective, n_known = query.objective, self._count_known(query.objective)
+        is_next = bool(self.n_splits and query.last)
+        has_grown = is_next and n_known == query.n_finished - len(query.last)
+        if not has_grown and n_known != query.n_finished and query.trees is None:
+            raise BehindError
+        self._n_finished = -1  # in case memory runs out before all is done
+        if has_grown:
+            for t, (splits, leaves) in enumerate(query.last):
+                part_blocks([self], t, splits, objective.n_narrow)
+                self._add_leaves(t, leaves)
+        elif n_known != query.n_finished:
+            assert query.trees is not None
+            if not 0 <= n_known < query.n_finished:
+                self._baseline, n_known = objective.baseline, 0
+                self._clear_scores()
+            if n_known < query.n_finished:
+                self._add_trees(bins, query.trees, n_known, objective)
+        self._n_finished, self.n_splits = query.n_finished, []
 
     def _count_known(self, objective: Objective) -> int:
         """Return the number of trees in the scores, or -1 if these have another baseline."""
-        is_same = np.array_equal(self._baseline, objective.baseline)
-        return self._n_finished if is_same else -1
+        return self._n_finished if np.array_equal(self._baseline, objective.baseline) else -1
 
-    def _catch_up(self, bins: NDArray[np.uint8], trees: Trees, objective: Objective) -> None:
-        """Compute the scores anew, from all trees so far."""
-        self._baseline = objective.baseline
-        self._scores = np.repeat(objective.baseline[:, None], len(bins), axis=1)
-        trees.add_predictions(bins, objective.n_narrow, self._scores)
+    def _clear_scores(self) -> None:
+        self._scores = np.repeat(self._baseline[:, None], len(self._is_held_out), axis=1)
+
+    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
+        """Add the predictions of the trees from a ``first`` one on."""
+        trees.take(first, len(trees)).add_predictions(bins, objective.n_narrow, self._scores)
 
     def _draw(self, objective: Objective, n_finished: int) -> NDArray[np.uint8]:
         """Return how many times each row is drawn for the next trees, shape (members, n)."""
@@ -376,7 +399,7 @@ class GrowingRows:
 
     def prepare(self, bins: NDArray[np.uint8], query: CountNodes) -> None:
         """Go to the trees that grow, and make whole numbers of the derivatives."""
-        if self._count_known(query.start.objective) != query.start.n_finished:
+        if not self.n_splits or self._count_known(query.start.objective) != query.start.n_finished:
             self._start(bins, query.start)
         if self._is_packed:
             return
@@ -391,6 +414,7 @@ class GrowingRows:
         if n_missing > 0:
             more = np.empty((max(n_missing, _MORE_NODES), 2, 2), np.int64)
             self._spans[t] = np.concatenate([self._spans[t], more])
+            self.addresses[t] = self._locate(t)
 
     def bin_residuals(
         self, t: int, leaves: Sequence[int], upper: NDArray[np.int64]
@@ -404,10 +428,10 @@ class GrowingRows:
             wanted[self._order[t, start:stop]] = digit
         return bin_digits(ranks, wanted)
 
-    def addresses(self, t: int, bins: NDArray[np.uint8]) -> tuple[int, ...]:
+    def _locate(self, t: int) -> tuple[int, ...]:
         """Return where compiled functions find what belongs to a tree; see `add_histograms`."""
-        arrays = bins, self._memory[t], self._order[t], self._spans[t], self._copy
-        return len(bins), *(array.ctypes.data for array in arrays), *self._copy.strides
+        arrays = self.bins, self._memory[t], self._order[t], self._spans[t], self._copy
+        return len(self.bins), *(array.ctypes.data for array in arrays), *self._copy.strides
 
     def _add_leaves(self, t: int, leaves: LeafValues) -> None:
         spans = self._spans[t][leaves.nodes, self._scored]

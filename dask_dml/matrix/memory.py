@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -20,17 +21,18 @@ class SpareMemory:
     """
 
     def __init__(self) -> None:
-        self._free: list[bytearray] = []
+        self._free: list[memoryview] = []
 
-    def zeros(self, shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
-        """Return an array of zeros."""
+    def empty(self, shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
+        """Return an array whose values are not set."""
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
-        memory = self._free.pop() if self._free else bytearray()
+        memory = memoryview(b"")
+        with suppress(IndexError):  # asking first would race with other threads
+            memory = self._free.pop()
         if len(memory) < n_bytes:  # pages that are not written to cost nothing
-            memory = bytearray(max(n_bytes, _LEAST_BYTES))
+            memory = np.empty(max(n_bytes, _LEAST_BYTES), np.uint8).data
         found = np.frombuffer(memory, dtype, n_items)
-        found[:] = 0
         if len(memory) <= _MOST_BYTES:
             weakref.finalize(found, self._free.append, memory)
         return found.reshape(shape)

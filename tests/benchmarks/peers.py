@@ -231,7 +231,7 @@ def load_on_workers(client: Any, rows: Rows) -> tuple[Any, Any]:
     n_rows, n_columns = rows.X.shape
     height = -(-n_rows // DASK_CHUNKS)
     xs, ys = [], []
-    workers = sorted(client.scheduler_info(n_workers=-1)["workers"])
+    workers = sorted(client.nthreads())
     # Read by the workers: a graph with all the rows in it would take long to send.
     part = dask.delayed(_dask_part, pure=False)
     for start in range(0, n_rows, height):

@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
-import copy
+import pickle
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from sklearn.base import clone
 from support.bits import same_bits
 
 from dask_dml.engine.local import LocalExecutor
-from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 from dask_dml.ensemble.rows import ROWS, BehindError, CountNodes, GrowingRows, StartTrees
+from dask_dml.ensemble.trees import Trees
 
 
 def forget(block):
-    """A copy of the block as another worker gets it, or as it is read back from disk.
+    """The block as it is made again after its worker was lost."""
+    kind, arguments, _ = block.kept[ROWS].__reduce__()
+    return block._replace(kept={**block.kept, ROWS: kind(*arguments)})
 
-    It has the state that would be pickled.
-    """
-    rows = copy.copy(block.kept[ROWS])
+
+def move(block):
+    """The block as another worker gets it, or as it is read back from disk."""
+    buffers = []
+    sent = pickle.dumps(block.kept[ROWS], 5, buffer_callback=buffers.append)
+    rows = pickle.loads(sent, buffers=map(bytes, buffers))  # noqa: S301
     return block._replace(kept={**block.kept, ROWS: rows})
 
 
-@pytest.fixture(scope="module")
-def fit():
+MODELS = {
+    "boosting": HistGradientBoostingClassifier(
+        max_iter=4, max_leaf_nodes=12, subsample=0.7, early_stopping=True
+    ),
+    "forest": RandomForestClassifier(n_estimators=4, max_leaf_nodes=12),
+}
+
+
+@pytest.fixture(scope="module", params=MODELS)
+def fit(request):
     """One block of a fit, the queries of the fit in order, and the answers of the block."""
     rng = np.random.default_rng(0)
     X = rng.normal(size=(4_000, 4))
@@ -40,9 +55,8 @@ def fit():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "ask", record)
-        HistGradientBoostingClassifier(
-            max_iter=4, max_leaf_nodes=12, subsample=0.7, early_stopping=True
-        ).fit(X, y)
+        patch.setattr("dask_dml.ensemble.forests._GROWING_BYTES", 0)  # one tree after the other
+        clone(MODELS[request.param]).fit(X, y)
     block = forget(blocks[0])
     return SimpleNamespace(block=block, queries=queries, answers=[each(block) for each in queries])
 
@@ -63,14 +77,15 @@ def ask(block, query, is_brief):
 
 
 @pytest.mark.parametrize("n_threads", [1, 4])
-def test_queries_in_any_order_have_the_same_answers(fit, n_threads):
+@pytest.mark.parametrize("disturb", [forget, move])
+def test_queries_in_any_order_have_the_same_answers(fit, n_threads, disturb):
     rng = np.random.default_rng(1)
     # Mostly forwards, as in a fit, with queries from before and others left out.
     steps = rng.choice([-6, -1, 0, 1, 1, 1, 2], 300)
     numbers, block = np.cumsum(steps) % len(fit.queries), fit.block
     with ThreadPoolExecutor(n_threads) as pool:
         for part in np.split(numbers, 10):
-            block = forget(block)
+            block = disturb(block)
             found = pool.map(
                 lambda number, is_brief, block=block: ask(block, fit.queries[number], is_brief),
                 part,
@@ -78,6 +93,20 @@ def test_queries_in_any_order_have_the_same_answers(fit, n_threads):
             )
             for number, answer in zip(part, found, strict=True):
                 assert same_bits(answer, fit.answers[number]), number
+
+
+def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, monkeypatch):
+    block, add_predictions, n_predicted = forget(fit.block), Trees.add_predictions, []
+
+    def count(trees, *arguments):
+        n_predicted.append(len(trees))
+        add_predictions(trees, *arguments)
+
+    monkeypatch.setattr(Trees, "add_predictions", count)
+    for query, answer in zip(fit.queries, fit.answers, strict=True):
+        block = move(block)
+        assert same_bits(ask(block, query, is_brief=True), answer)
+    assert sum(n_predicted) == fit.queries[-1].n_finished
 
 
 def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch):

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import pickle
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, wait
@@ -139,7 +140,7 @@ class Calls:
         shards: dict[str, list[tuple[int, list[BlockKeys]]]] = {}
         for number, (worker, blocks) in enumerate(cut):
             shards.setdefault(worker, []).append((number, [keys[block] for block in blocks]))
-        below = {worker: dumps(theirs) for worker, theirs in shards.items()}
+        below = {worker: pickle.dumps(theirs) for worker, theirs in shards.items()}
         call = RoundCall(dumps(query), self._n_blocks, limit_s, below)
         try:
             if is_direct:

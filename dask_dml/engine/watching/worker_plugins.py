@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import secrets
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -305,6 +307,7 @@ class WorkerHelper(WorkerPlugin):
         return self._wire.address, self._key
 
     def _answer_directly(self, message: Message) -> Message:
+        _wake_politely()
         return self._resident.do(RoundCall(**message.values), n_here=1).to_message()
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
@@ -320,6 +323,16 @@ class WorkerHelper(WorkerPlugin):
                 except OSError as error:
                     logger.info("the scheduler did not take the notice %s: %r", notice, error)
             await asyncio.sleep(_NOTICE_S)
+
+
+def _wake_politely() -> None:
+    """Have Linux let the thread that wakes this one go on, even if both are on one core.
+
+    Otherwise the first worker of a call often stops the client before it has called the others.
+    """
+    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
+        with suppress(OSError):  # a sandbox may refuse it
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., Any]]) -> None:

@@ -39,7 +39,9 @@ from dask_dml.engine.workers.placement import (
     USUAL_ROUNDS,
     WorkerSpeeds,
     assign_blocks,
+    count_loads,
     cut_shards,
+    limit_capacity,
 )
 from dask_dml.engine.workers.recovery import straggler_limit_s
 from dask_dml.engine.workers.tasks import TaskSubmitter, new_run_id
@@ -270,6 +272,7 @@ class ClusterExecutor(Executor):
         """Choose a worker for each column block, given the workers that hold it."""
         capacity = self._speeds.capacity(self._able(), self.blocks.placed)
         worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
+        room_bytes = self._find_room()
         placed: dict[int, str] = {}
         for owner, blocks in self._blocks_of.items():
             allowed = self.workers.workers_of(owner) if owner else capacity
@@ -281,8 +284,16 @@ class ClusterExecutor(Executor):
             nbytes = [self._column_block_nbytes[block] for block in blocks]
             held = {n: holders[block] for n, block in enumerate(blocks) if block in holders}
             found = assign_blocks(nbytes, theirs, held, worth)
+            loads = count_loads(found, nbytes)
+            if room_bytes.keys() >= theirs.keys() and any(loads[w] > room_bytes[w] for w in loads):
+                found = assign_blocks(nbytes, limit_capacity(theirs, room_bytes, sum(nbytes)), held)
             placed |= {blocks[number]: worker for number, worker in found.items()}
         return placed
+
+    def _find_room(self) -> dict[str, float]:
+        """Return the memory for blocks of each worker that has a limit, if all blocks stay."""
+        limits = self.workers.memory_limits() if self.is_resident else {}
+        return {worker: RESIDENT_SHARE * limit for worker, limit in limits.items() if limit}
 
     def _is_even(self) -> bool:
         """Whether blocks are shared as evenly as pays off."""

@@ -99,6 +99,33 @@ def assign_blocks(
     return best
 
 
+def count_loads(placed: Mapping[int, str], block_nbytes: Sequence[float]) -> dict[str, float]:
+    """Add up the bytes of the blocks of each worker that has some."""
+    loads = dict.fromkeys(placed.values(), 0.0)
+    for block, worker in placed.items():
+        loads[worker] += block_nbytes[block]
+    return loads
+
+
+def limit_capacity(
+    capacity: Mapping[str, float], room_bytes: Mapping[str, float], total_bytes: float
+) -> dict[str, float]:
+    """Lower the capacity of workers that have no room for their share of all blocks.
+
+    Blocks that Dask spills to disk are read again in every round, which takes longer than to wait
+    for a slow worker. If all together lack room, they are filled in proportion to it.
+    """
+    scale = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
+    open_ = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
+    full: dict[str, float] = {}
+    while True:
+        unit_bytes = (total_bytes - sum(full.values())) / sum(map(capacity.__getitem__, open_))
+        first = open_[0]
+        if len(open_) == 1 or unit_bytes * capacity[first] <= scale * room_bytes[first]:
+            return {w: full[w] / unit_bytes if w in full else capacity[w] for w in capacity}
+        full[open_.pop(0)] = scale * room_bytes[first]
+
+
 def _share_out(nbytes: Mapping[int, float], due: Mapping[str, float]) -> dict[int, str]:
     """Give each worker the bytes due to it. Neighbours stay together, as their sums add up."""
     workers, edges = list(due), list(accumulate(due.values()))
@@ -283,7 +310,7 @@ class WorkerSpeeds:
         are more where they would fill much of the ``memory_bytes``.
         """
         counts = {}
-        for worker, load in self._loads(placed).items():
+        for worker, load in count_loads(placed, self._block_nbytes).items():
             n_threads = threads.get(worker, 1)
             speed = self._speed.get(worker, math.inf)
             thread_s = load / (speed * n_threads)
@@ -314,14 +341,8 @@ class WorkerSpeeds:
         return max(
             (
                 load / (self._speed.get(worker, math.inf) * threads[worker])
-                for worker, load in self._loads(placed).items()
+                for worker, load in count_loads(placed, self._block_nbytes).items()
                 if worker in threads
             ),
             default=0.0,
         )
-
-    def _loads(self, placed: Mapping[int, str]) -> dict[str, float]:
-        loads = dict.fromkeys(placed.values(), 0.0)
-        for block, worker in placed.items():
-            loads[worker] += self._block_nbytes[block]
-        return loads

@@ -26,9 +26,11 @@ _SUM_BITS = 31
 _LEAST_LEVELS = 16
 _DRAW = 2.0**-32  # makes numbers from 0 to 1 of 32 random bits
 # Rows whose memory is requested in advance.
-_ROWS_AHEAD = 24
+_ROWS_AHEAD = 48
 # Unsigned numbers, since numba lets signed ones count from the end of an array.
-_NONE, _ONE, _TWO, _THREE, _FOUR, _BINS = map(np.uint64, (0, 1, 2, 3, 4, 256))
+_NONE, _ONE, _TWO, _BINS = map(np.uint64, (0, 1, 2, 256))
+# Columns whose additions the compiler writes out one by one, which is faster than a loop.
+_UNROLLED = 32
 
 
 class Scale(NamedTuple):
@@ -139,7 +141,7 @@ def add_histograms(
     three are for `part_rows`: the address of bins in any layout, and the bytes from one row and
     from one column to the next.
     ``offsets`` has the first bin of each column among those of all columns, and the number of all.
-    ``sums`` has the shape (nodes, 3, bins).
+    ``sums`` has the shape (nodes, 3, bins), and is overwritten.
     """
     n_columns = len(offsets) - 1
     # Narrow columns have 256 places each, whose numbers are constants for the compiler.
@@ -148,7 +150,7 @@ def add_histograms(
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
     scratch = np.zeros(starts[n_columns], np.int64)
     for s in range(len(counted)):
-        n_added = 0
+        sums[s], n_added = 0, 0
         for block in range(len(blocks)):
             n_rows = blocks[block, 0]
             flat = carray(as_pointer(blocks[block, 1]), (n_rows * width,), np.uint8)
@@ -180,30 +182,33 @@ def _add_rows(
     scratch: NDArray[np.int64],
 ) -> None:
     """Add the numbers of some rows in all columns, whose places have these ``starts``."""
-    last, n_unrolled = len(rows) - 1, np.uint64(n_narrow // 4 * 4)
+    last, n_unrolled = len(rows) - 1, min(n_narrow // 4 * 4, _UNROLLED)
+    for k in range(min(len(rows), _ROWS_AHEAD)):
+        _request_row(flat, width, packed, rows[k])
     for k in range(len(rows)):
-        coming = np.int64(rows[min(k + _ROWS_AHEAD, last)])
-        prefetch(packed, coming)
-        prefetch(flat, coming * width)
-        prefetch(flat, coming * width + width - 1)
+        _request_row(flat, width, packed, rows[np.uint64(min(k + _ROWS_AHEAD, last))])
         i = np.uint64(rows[k])
         value, row = _widen(packed[i], curvature_bits), i * np.uint64(width)
-        for c in range(_NONE, n_unrolled, _FOUR):
-            at = c * _BINS
-            scratch[at + np.uint64(flat[row + c])] += value
-            at += _BINS
-            scratch[at + np.uint64(flat[row + c + _ONE])] += value
-            at += _BINS
-            scratch[at + np.uint64(flat[row + c + _TWO])] += value
-            at += _BINS
-            scratch[at + np.uint64(flat[row + c + _THREE])] += value
-        for c in range(n_unrolled, np.uint64(n_narrow)):
+        for group in range(0, _UNROLLED, 4):
+            if group + 4 > n_narrow:
+                break
+            for j in range(4):
+                b = np.uint64(flat[row + np.uint64(group + j)])
+                scratch[np.uint64(256 * (group + j)) + b] += value
+        for c in range(np.uint64(n_unrolled), np.uint64(n_narrow)):
             scratch[c * _BINS + np.uint64(flat[row + c])] += value
         low = row + np.uint64(n_narrow)
         for c in range(n_narrow, len(starts) - 1):
             b = np.uint64(flat[low]) + _BINS * np.uint64(flat[low + _ONE])
             scratch[np.uint64(starts[c]) + b] += value
             low += _TWO
+
+
+@inlined
+def _request_row(flat: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int) -> None:
+    prefetch(packed, i)
+    prefetch(flat, i * width)
+    prefetch(flat, i * width + width - 1)
 
 
 @inlined

@@ -99,11 +99,9 @@ def add_losses(
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
         if is_held_out[np.uint64(start + i)]:
-            own_total += w * loss[i]
-            own_weights += w
+            own_total, own_weights = own_total + w * loss[i], own_weights + w
         else:
-            total += w * loss[i]
-            weights += w
+            total, weights = total + w * loss[i], weights + w
     losses[0, 0] += total
     losses[0, 1] += own_total
     losses[1, 0] += weights

@@ -12,6 +12,7 @@ from dask_dml.engine.workers.placement import (
     assign_blocks,
     choose_resident,
     cut_shards,
+    limit_capacity,
 )
 
 
@@ -202,3 +203,19 @@ def test_blocks_that_stay_are_spread_over_those_of_a_worker():
     assert choose_resident([10.0] * 10, placed, {"a": 50.0}) == {1, 3, 5, 7, 9}
     assert choose_resident([10.0] * 10, placed, {"a": 9.0}) == set()
     assert choose_resident([10.0] * 10, placed, {"b": 90.0}) == set()
+
+
+@given(
+    st.lists(st.tuples(st.floats(0.05, 20.0), st.integers(1, 100)), min_size=1, max_size=6),
+    st.integers(1, 700),
+)
+def test_fast_workers_get_no_more_than_they_have_room_for(workers, total):
+    speed, room = ({f"w{k}": each[i] for k, each in enumerate(workers)} for i in (0, 1))
+    capacity = limit_capacity(speed, room, total)
+    share = {worker: total * own / sum(capacity.values()) for worker, own in capacity.items()}
+    overfull = max(total / sum(room.values()), 1.0)
+    longest = max(share[worker] / speed[worker] for worker in share)
+    for worker, nbytes in share.items():
+        assert nbytes <= overfull * room[worker] * (1 + 1e-9)
+        is_full = nbytes == pytest.approx(overfull * room[worker])
+        assert is_full or nbytes / speed[worker] == pytest.approx(longest)
