@@ -16,7 +16,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.engine.survey import Survey
 from dask_dml.ensemble.base import TreeClassifier, TreeEstimator, TreeRegressor, round_off
-from dask_dml.ensemble.growing import LeafValues
+from dask_dml.ensemble.growing import GrownTree
 from dask_dml.ensemble.kernels.scores import keep_derivatives
 from dask_dml.ensemble.rows import GrowingRows, KeepRows, LossSums, Objective
 from dask_dml.ensemble.solver import EnsembleSolver
@@ -58,8 +58,8 @@ class VotingRows(GrowingRows):
             self._scores += votes * is_unseen
             self._n_votes += is_unseen
 
-    def _add_leaves(self, t: int, leaves: LeafValues) -> None:
-        super()._add_leaves(t, leaves)
+    def _add_leaves(self, t: int, tree: GrownTree) -> None:
+        super()._add_leaves(t, tree)
         if t % len(self._scores) == 0:
             self._n_votes[self._order[t, self._spans[t][0, 1, 0] :]] += 1
 

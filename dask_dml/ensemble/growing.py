@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -52,7 +53,7 @@ class TreeParameters:
     largest_value: float = math.inf  # absolute, of a leaf before the learning rate
     groups: tuple[frozenset[int], ...] = ()  # columns that may act together; empty if all may
 
-    @property
+    @cached_property
     def n_words(self) -> NDArray[np.int64]:
         """Words of 64 bits in the rule of a split, for each column."""
         found: NDArray[np.int64] = -(-np.diff(self.offsets) // _WORD)
@@ -76,11 +77,13 @@ class Splits(NamedTuple):
         return Splits(max(n, self.first), self.nodes[kept], self.columns[kept], self.rules[kept])
 
 
-class LeafValues(NamedTuple):
-    """The leaves of a tree, by their numbers among all nodes, and their predictions."""
+class GrownTree(NamedTuple):
+    """A finished tree, for the blocks on which it has grown."""
 
-    nodes: NDArray[np.int64]
-    values: Array
+    splits: Splits
+    n_known: int  # splits that blocks know from the query before
+    leaves: NDArray[np.int64]  # their numbers among all nodes
+    values: Array  # predictions of the leaves
 
 
 @dataclass(slots=True)
@@ -154,18 +157,8 @@ class Growth:
         memory.clear()
         self._nodes, self._split = list[_Node](), list[int]()
         self.counted, self.n_known, self.is_complete = [0], 0, False
-
-    @property
-    def splits(self) -> Splits:
-        """All splits so far."""
-        nodes = [self._nodes[number] for number in self._split]
-        n_bytes = 8 * int(self._parameters.n_words.max())
-        return Splits(
-            0,
-            np.array(self._split, np.int64),
-            np.array([node.column for node in nodes], np.int64),
-            np.array([node.rule for node in nodes], np.uint8).reshape(len(nodes), n_bytes),
-        )
+        numbers, n_bytes = np.empty(0, np.int64), 8 * int(parameters.n_words.max())
+        self.splits = Splits(0, numbers, numbers, np.empty((0, n_bytes), np.uint8))
 
     def grow(self, histograms: NDArray[np.int32]) -> None:
         """Take the histograms (c, 3, bins) of the nodes ``counted``, and split further ones."""
@@ -214,6 +207,10 @@ class Growth:
                 self.counted = [
                     self._find_smaller(number) for number in new if self._may_go_on(number)
                 ]
+        if nodes := [self._nodes[number] for number in self._split[self.n_known :]]:
+            columns = np.append(self.splits.columns, [node.column for node in nodes])
+            rules = np.concatenate([self.splits.rules, [node.rule for node in nodes]])
+            self.splits = Splits(0, np.array(self._split), columns, rules)
 
     def _choose_splits(self) -> list[int]:
         """Return the nodes of the best tree so far that are split, in the order of their gains.
@@ -363,8 +360,8 @@ class Growth:
         for node in split:
             self._bound_children(node)
 
-    def finish(self, output: int) -> tuple[Trees, LeafValues]:
-        """Return the tree, and the values of its leaves by their numbers in `splits`.
+    def finish(self, output: int) -> tuple[Trees, GrownTree]:
+        """Return the tree as it predicts, and as blocks add it to their scores.
 
         Splits that were done early and have fallen behind others are left out.
         """
@@ -399,4 +396,4 @@ class Growth:
             np.array([node.sums[2] for node in nodes]),
         )
         leaves = np.flatnonzero(~is_split)
-        return tree, LeafValues(np.array(order)[leaves], values[leaves])
+        return tree, GrownTree(self.splits, self.n_known, np.array(order)[leaves], values[leaves])

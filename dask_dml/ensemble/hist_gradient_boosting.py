@@ -282,7 +282,7 @@ class BaseHistGradientBoosting(TreeEstimator):
 
 
 def _exact_share(n_rows: int, wanted: float, seed: int) -> float:
-    """Return the share by which `draw_rows` draws a share or number of the rows."""
+    """Return the share by which `count_draws` draws a share or number of the rows."""
     share = wanted if wanted < 1.0 else wanted / n_rows
     n_ranked = min(n_rows, _RANKED_ROWS)
     n_drawn = math.ceil(share * n_ranked)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -20,7 +21,7 @@ from dask_dml.arrays import Array
 from dask_dml.engine.query import Block, Query, ShardResult, Step, Stopwatch, TreeSum
 from dask_dml.engine.survey import TARGET, EncodedTarget
 from dask_dml.ensemble.binning import ROW_BYTES
-from dask_dml.ensemble.growing import LeafValues, Splits
+from dask_dml.ensemble.growing import GrownTree, Splits
 from dask_dml.ensemble.kernels.histograms import Scale, add_histograms, pack, part_rows
 from dask_dml.ensemble.kernels.scores import add_losses, add_values, keep_derivatives, order_rows
 from dask_dml.ensemble.quantiles import bin_digits, rank_residuals
@@ -28,7 +29,7 @@ from dask_dml.ensemble.trees import Trees
 from dask_dml.errors import DataError
 from dask_dml.linear_model.objective.losses import Loss
 from dask_dml.matrix.memory import SpareMemory
-from dask_dml.matrix.sampling import rank_rows
+from dask_dml.matrix.sampling import count_draws
 
 ROWS = "rows"
 _KEPT = frozenset({"X", "kept"})
@@ -56,22 +57,11 @@ class KeepRows(Step):
 
     def __call__(self, block: Block) -> GrowingRows:
         first, n_rows = sum(self.row_chunks[: block.number]), block.X.shape[0]
-        held_out = draw_rows(first, n_rows, self.held_out, self.seed) > 0
+        held_out = count_draws(first, n_rows, self.held_out, self.seed) > 0
         return self.kind(block.kept[TARGET], first, held_out)
 
 
-def draw_rows(first: int, n_rows: int, shares: float | Array, seed: int) -> NDArray[np.uint8]:
-    """Return how many times each row is drawn, given the shares drawn once, twice, and so on."""
-    if np.min(shares) >= 1.0:
-        return np.full(n_rows, np.size(shares), np.uint8)
-    ranks = rank_rows(np.arange(first, first + n_rows), seed)
-    drawn = np.zeros(n_rows, np.uint8)
-    for share in np.atleast_1d(shares):
-        drawn += ranks < np.uint64(share * 2.0**64)
-    return drawn
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class LossSums:
     """Losses of the trees so far, and how large the derivatives are; see `keep_derivatives`."""
 
@@ -94,7 +84,7 @@ class LossSums:
         loss, weight = self.losses
         return np.asarray(loss / np.where(weight > 0.0, weight, np.nan))
 
-    @property
+    @cached_property
     def scales(self) -> tuple[Scale, ...]:
         """Factors for the derivatives of each tree; DataError if these exceed float32."""
         if not np.isfinite(self.measures).all():
@@ -110,7 +100,7 @@ class Objective(NamedTuple):
     loss: Loss
     baseline: Array  # scores without trees, shape (K,)
     n_narrow: int  # see `kernels`
-    drawn: float | Array  # shares of the rows that are drawn for each tree, see `draw_rows`
+    drawn: float | Array  # shares of the rows that are drawn for each tree, see `count_draws`
     seed: int
     # Trees of each output that grow at a time. Tree t has the output t % K.
     n_members: int = 1
@@ -129,15 +119,15 @@ class StartTrees(Query[LossSums]):
     objective: Objective
     n_finished: int  # trees so far
     trees: Trees | None  # all of them; None for blocks that know all but the last ones
-    # The last trees that grew together, for blocks that have grown them.
-    last: tuple[tuple[Splits, LeafValues], ...]
+    last: tuple[GrownTree, ...]  # the last trees that grew together
 
     reads = _KEPT
     what = "trees grown"
 
     @property
     def brief(self) -> Self:
-        return replace(self, trees=None)
+        news = (tree._replace(splits=tree.splits.after(tree.n_known)) for tree in self.last)
+        return replace(self, trees=None, last=tuple(news))
 
     def __call__(self, block: Block) -> LossSums:
         rows: GrowingRows = block.kept[ROWS]
@@ -336,15 +326,18 @@ class GrowingRows:
     def _update_scores(self, bins: NDArray[np.uint8], query: StartTrees) -> None:
         """Add the trees that the scores lack: by the places of the rows, or else by predicting."""
         objective, n_known = query.objective, self._count_known(query.objective)
-        is_next = bool(self.n_splits and query.last)
+        is_next = bool(self.n_splits and query.last) and all(
+            n_done >= tree.splits.first
+            for n_done, tree in zip(self.n_splits, query.last, strict=False)
+        )
         has_grown = is_next and n_known == query.n_finished - len(query.last)
         if not has_grown and n_known != query.n_finished and query.trees is None:
             raise BehindError
         self._n_finished = -1  # in case memory runs out before all is done
         if has_grown:
-            for t, (splits, leaves) in enumerate(query.last):
-                part_blocks([self], t, splits, objective.n_narrow)
-                self._add_leaves(t, leaves)
+            for t, tree in enumerate(query.last):
+                part_blocks([self], t, tree.splits, objective.n_narrow)
+                self._add_leaves(t, tree)
         elif n_known != query.n_finished:
             assert query.trees is not None
             if not 0 <= n_known < query.n_finished:
@@ -371,7 +364,7 @@ class GrowingRows:
         seed = objective.seed + 1 + n_finished // len(objective.baseline)
         draws = np.zeros((objective.n_members, n_rows), np.uint8)
         for member, drawn in enumerate(draws):
-            drawn[:] = draw_rows(self._first, n_rows, objective.drawn, seed + member)
+            drawn[:] = count_draws(self._first, n_rows, objective.drawn, seed + member)
         may_grow = ~self._is_held_out if weight is None else ~self._is_held_out & (weight > 0.0)
         return draws * may_grow
 
@@ -433,8 +426,8 @@ class GrowingRows:
         arrays = self.bins, self._memory[t], self._order[t], self._spans[t], self._copy
         return len(self.bins), *(array.ctypes.data for array in arrays), *self._copy.strides
 
-    def _add_leaves(self, t: int, leaves: LeafValues) -> None:
-        spans = self._spans[t][leaves.nodes, self._scored]
+    def _add_leaves(self, t: int, tree: GrownTree) -> None:
+        spans = self._spans[t][tree.leaves, self._scored]
         scores = self._scores[t % len(self._scores)]
-        values = np.repeat(leaves.values, spans.shape[1])
+        values = np.repeat(tree.values, spans.shape[1])
         add_values(self._order[t], spans.reshape(-1, 2), values, scores)

@@ -14,7 +14,7 @@ from dask_dml.arrays import Array
 from dask_dml.engine.query import Block, Query, Step
 from dask_dml.engine.solver import Solver, State, check_convergence
 from dask_dml.engine.survey import TargetEncoder
-from dask_dml.ensemble.growing import Growth, HistogramMemory, LeafValues, Splits, TreeParameters
+from dask_dml.ensemble.growing import GrownTree, Growth, HistogramMemory, TreeParameters
 from dask_dml.ensemble.quantiles import OFFSETS, QuantileSearch
 from dask_dml.ensemble.rows import (
     CountNodes,
@@ -65,6 +65,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     # Rows in this process from which no trees grow, with the values of both steps.
     held_out: Sequence[Block] = ()
 
+    uses_blas = False
+
     def __post_init__(self) -> None:
         n_trees = self.objective.n_members * len(self.objective.baseline)
         n_bins = int(self.parameters.offsets[-1])
@@ -73,7 +75,7 @@ class EnsembleSolver(Solver[EnsembleState]):
         # Leaves of a loss without curvature get the quantile of their residuals at this level.
         self._level = loss.level if isinstance(loss, PinballLoss) else None
         # The last trees as blocks have grown them.
-        self._last: tuple[tuple[Splits, LeafValues], ...] = ()
+        self._last: tuple[GrownTree, ...] = ()
 
     def start(self) -> EnsembleState:
         n_iter = len(self.first) // len(self.objective.baseline)
@@ -164,11 +166,11 @@ class EnsembleSolver(Solver[EnsembleState]):
         return replace(state, baseline=baseline, has_baseline=is_last, found=None)
 
     def _finish_trees(self, state: EnsembleState, growths: Sequence[Growth]) -> EnsembleState:
-        trees, last = state.trees, list[tuple[Splits, LeafValues]]()
+        trees, last = state.trees, list[GrownTree]()
         for t, growth in enumerate(growths):
-            tree, leaves = growth.finish(t % len(state.baseline))
+            tree, grown = growth.finish(t % len(state.baseline))
             trees += tree
-            last.append((growth.splits, leaves))
+            last.append(grown)
         self._last = tuple(last)
         return replace(state, trees=trees, growths=None, found=None, is_between=True)
 

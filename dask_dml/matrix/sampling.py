@@ -38,6 +38,20 @@ def rank_rows(numbers: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     return ranks
 
 
+def count_draws(first: int, n_rows: int, shares: float | Array, seed: int) -> NDArray[np.uint8]:
+    """Count how often each row is drawn, from a ``first`` one on.
+
+    ``shares`` are those of the rows that are drawn at least once, at least twice, and so on.
+    """
+    if np.min(shares) >= 1.0:
+        return np.full(n_rows, np.size(shares), np.uint8)
+    ranks = rank_rows(np.arange(first, first + n_rows), seed)
+    drawn = np.zeros(n_rows, np.uint8)
+    for share in np.atleast_1d(shares):
+        drawn += ranks < np.uint64(share * 2.0**64)
+    return drawn
+
+
 def choose_rows(ranks: NDArray[np.uint64], n_drawn: int) -> NDArray[np.intp]:
     """Return the positions of the smallest ranks, in order."""
     if len(ranks) <= n_drawn:

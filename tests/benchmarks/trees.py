@@ -138,11 +138,8 @@ def grow_in_turns(
 ) -> tuple[Run, dict[str, Run]]:
     """Fit the rows in the folder with our model on two workers, and with other programs."""
     ours, others = Run("**dask_dml**"), {peer: Run(peer) for peer in peers if python}
-    X, y = (np.load(folder / f"{name}.npy", mmap_mode="r") for name in ("X", "y"))
-    model, few = make_ours(work.task), slice(WARM_UP_ROWS)
-    with cluster() as client, ExitStack() as stack:
-        make_ours(work.task.shortened).fit(*load_on_workers(client, Rows(X[few], y[few], folder)))
-        pair = load_on_workers(client, Rows(X, y, folder))
+    model = make_ours(work.task)
+    with ExitStack() as stack:
         processes = {}
         for peer, run in others.items():
             process = PeerProcess(python, folder, peer, "tree_peers.py")
@@ -153,7 +150,7 @@ def grow_in_turns(
                 run.remark = str(error)
                 del processes[peer]
         for _ in range(TURNS):
-            ours.seconds.append(seconds_of(lambda: model.fit(*pair)))
+            ours.seconds.append(_time_ours(model, work.task, folder))
             say(f"  ours: {ours.seconds[-1]:.3g} s")
             for peer, process in list(processes.items()):
                 run = others[peer]
@@ -171,6 +168,16 @@ def grow_in_turns(
         with np.load(folder / f"{peer}.npz") as found:
             others[peer].probability = found["probability"]
     return ours, others
+
+
+def _time_ours(model: HistGradientBoostingClassifier, task: Trees, folder: Path) -> float:
+    """Time a fit on a cluster of its own: an idle one would slow LightGBM down by a third."""
+    X, y = (np.load(folder / f"{name}.npy", mmap_mode="r") for name in ("X", "y"))
+    few = Rows(X[:WARM_UP_ROWS], y[:WARM_UP_ROWS], folder)
+    with cluster() as client:
+        make_ours(task.shortened).fit(*load_on_workers(client, few))
+        pair = load_on_workers(client, Rows(X, y, folder))
+        return seconds_of(lambda: model.fit(*pair))
 
 
 def _is_far_behind(run: Run, runs: list[Run]) -> bool:

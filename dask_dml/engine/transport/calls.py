@@ -31,6 +31,7 @@ from distributed.protocol.serialize import Serialize
 from dask_dml.data.source import RowRange
 from dask_dml.engine.query import Block, Query, ShardResult, TreeSum, count_bytes, cut_block
 from dask_dml.engine.transport.client import in_loop
+from dask_dml.engine.transport.mailbox import Mailbox, deliver
 from dask_dml.engine.transport.wires.protocol import Message
 from dask_dml.engine.transport.wires.sockets import TCPCaller
 from dask_dml.errors import ClusterError
@@ -84,17 +85,21 @@ class Answer(NamedTuple):
         is_small = count_bytes([value for _, value in self.nodes]) < _SMALL_BYTES
         return self._replace(nodes=dumps(self.nodes) if is_small else Serialize(self.nodes))
 
-    def to_message(self) -> Message:
-        """Return the answer as it is sent without an event loop."""
+    def to_message(self, mailbox: str) -> Message:
+        """Return the answer as it is sent without an event loop, its arrays perhaps by mailbox."""
         buffers: list[Any] = []
         content = dumps(tuple(self), buffer_callback=buffers.append)
-        arrays = {str(n): np.frombuffer(buffer, np.uint8) for n, buffer in enumerate(buffers)}
-        return Message("answer", {"content": content}, arrays)
+        arrays = [np.frombuffer(buffer, np.uint8) for buffer in buffers]
+        if deliver(mailbox, arrays):
+            return Message("answer", {"content": content, "delivered": [*map(len, arrays)]})
+        numbered = {str(n): array for n, array in enumerate(arrays)}
+        return Message("answer", {"content": content, "delivered": []}, numbered)
 
     @classmethod
-    def from_message(cls, message: Message) -> Answer:
+    def from_message(cls, message: Message, mailbox: Mailbox | None) -> Answer:
         """Rebuild an answer from `to_message`."""
-        return cls(*loads(message.values["content"], buffers=message.arrays.values()))
+        delivered = [] if mailbox is None else mailbox.take(message.values["delivered"])
+        return cls(*loads(message.values["content"], buffers=delivered or message.arrays.values()))
 
 
 class Calls:
@@ -106,8 +111,9 @@ class Calls:
         self._run_id = run_id
         self._n_blocks = n_blocks
         self._rests_until_s = 0.0
-        # Connections with workers on this machine, with the address at which each takes calls.
-        self._callers: dict[str, tuple[TCPCaller, str]] = {}
+        # Connections with workers on this machine, the address at which each takes calls, and the
+        # mailbox for its answers.
+        self._callers: dict[str, tuple[TCPCaller, str, Mailbox]] = {}
 
     def is_suitable(self, query_nbytes: int, answer_nbytes: int, usual_s: float) -> bool:
         """Whether a round may go by call: it is short and small, and all workers are well.
@@ -144,7 +150,7 @@ class Calls:
         call = RoundCall(dumps(query), self._n_blocks, limit_s, below)
         try:
             if is_direct:
-                answers = self._call_directly(call)
+                answers = self._call_directly(call, query.is_bulky)
             else:
                 answers = self._monitor.ask("dml_call", limit_s + _MARGIN_S, call=call)
         except (ClusterError, OSError, CancelledError) as error:
@@ -161,35 +167,37 @@ class Calls:
         for worker in [*self._callers]:
             self._disconnect(worker)
 
-    def _call_directly(self, call: RoundCall) -> list[Answer]:
+    def _call_directly(self, call: RoundCall, is_bulky: bool) -> list[Answer]:
         """Call workers on this machine, without event loops."""
         deadline_s, waiting = time.monotonic() + call.limit_s + STEP_S, {}
         for worker, shards in call.below.items():
             if worker not in self._callers:
                 self._callers[worker] = self._connect(worker)
-            caller, address = self._callers[worker]
-            own = call._replace(below={}, shards=shards)
-            waiting[worker] = caller.send(address, Message("call", own._asdict()), _MARGIN_S)
+            caller, address, mailbox = self._callers[worker]
+            lent = mailbox.lend() if is_bulky else ""
+            own = {"call": call._replace(below={}, shards=shards), "mailbox": lent}
+            receive = caller.send(address, Message("call", own), _MARGIN_S)
+            waiting[worker] = receive, mailbox if lent else None
         answers = []
-        for worker, receive in waiting.items():
+        for worker, (receive, used) in waiting.items():
             answer = receive(max(deadline_s - time.monotonic(), STEP_S))
             if answer is None:
                 self._disconnect(worker)
                 answers.append(Answer([], [], [(worker, "did not answer in time")]))
             else:
-                answers.append(Answer.from_message(answer))
+                answers.append(Answer.from_message(answer, used))
         return answers
 
-    def _connect(self, worker: str) -> tuple[TCPCaller, str]:
+    def _connect(self, worker: str) -> tuple[TCPCaller, str, Mailbox]:
         asking = ask_server(self._client.rpc, worker, "dml_open_wire", _MARGIN_S)
         answer = in_loop(self._client, asking).result()
         if not isinstance(answer, tuple):
             raise ClusterError(f"{worker} opened no port for calls: {answer!r}")
         address, key = answer
-        return TCPCaller(key), address
+        return TCPCaller(key), address, Mailbox()
 
     def _disconnect(self, worker: str) -> None:
-        caller, _ = self._callers.pop(worker)
+        caller, *_ = self._callers.pop(worker)
         caller.close()
 
 

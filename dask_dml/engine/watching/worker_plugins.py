@@ -308,7 +308,8 @@ class WorkerHelper(WorkerPlugin):
 
     def _answer_directly(self, message: Message) -> Message:
         _wake_politely()
-        return self._resident.do(RoundCall(**message.values), n_here=1).to_message()
+        answer = self._resident.do(RoundCall(*message.values["call"]), n_here=1)
+        return answer.to_message(message.values["mailbox"])
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
         """Report each new notice of the cloud, until the scheduler takes it."""

@@ -333,8 +333,9 @@ class ClusterExecutor(Executor):
         threads = self.workers.threads
         # A worker that has only evaluated targets has no bytes, and shows no speed.
         measured = {w: nbytes / max(busy_s[w], 1e-9) for w, nbytes in done.items() if nbytes}
-        self._speeds.learn(measured, round_.overtaken, threads)
-        return {worker: busy / threads.get(worker, 1) for worker, busy in busy_s.items()}
+        thread_s = {worker: busy / threads.get(worker, 1) for worker, busy in busy_s.items()}
+        self._speeds.learn(measured, round_.overtaken, threads, max(thread_s.values(), default=0.0))
+        return thread_s
 
     def _prepare_call(
         self, query: Query[Any], shards: Sequence[Shard]
@@ -395,6 +396,8 @@ class ClusterExecutor(Executor):
         if not is_calm:
             # Paused workers can still send their blocks to others, suspects may not be able to.
             n_moved = self.blocks.place(unavailable & now.keys())
+        if n_moved:
+            self._speeds.note_move()
         if n_moved and not gone and not arrived:
             names = ", ".join(sorted(unable)) or "none"
             evidence = f"loads were uneven, or workers were silent or paused: {names}"

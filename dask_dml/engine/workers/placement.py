@@ -3,6 +3,9 @@
 A speed is in bytes of blocks per second and thread, and is measured in every round. If other
 workers did a worker's shard sooner, its speed is the one that it did not reach. A worker without
 blocks is taken to be a little faster after each round, so that it gets another chance.
+
+One short round says little, so it moves no blocks. But a worker that lost blocks for a moment's
+delay has to get them back: after each move, the mean speeds of some seconds decide once more.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ _FORGIVEN = 1.2
 # Blocks are placed anew after a round that took this much longer than with even loads.
 _UNEVEN = 1.4
 UNEVEN_S = 0.5
+# Seconds of short rounds over which a move is reviewed, and `_UNEVEN` for their mean.
+_REVIEW_S, _UNEVEN_REVIEWED = 3.0, 1.12
 # Speed before the first round, and the number of rounds of a usual fit.
 _FIRST_SPEED = 1e9
 USUAL_ROUNDS = 20
@@ -253,14 +258,19 @@ class WorkerSpeeds:
         self._expected_rounds = expected_rounds
         self._speed: dict[str, float] = {}
         self._tried: set[str] = set()
+        # Speeds in the short rounds since the last move, and the time left until it is reviewed.
+        self._since_move: dict[str, list[float]] = {}
+        self._review_in_s = math.inf
+        self._is_reviewed = False  # whether the speeds are means of these rounds
 
     def learn(
         self,
         measured: Mapping[str, float],
         overtaken: Sequence[tuple[str, float]],
         workers: Collection[str],
+        busy_s: float = math.inf,
     ) -> None:
-        """Learn from a round.
+        """Learn from a round, in which the busiest worker computed for ``busy_s``.
 
         - ``measured``: speed of each worker that evaluated blocks.
         - ``overtaken``: workers whose shards others did sooner, and the speed that they did not
@@ -280,6 +290,21 @@ class WorkerSpeeds:
             if worker not in untried:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
         self._tried |= untried
+        self._is_reviewed = False
+        if busy_s < UNEVEN_S and self._review_in_s < math.inf:
+            self._review(measured, busy_s)
+
+    def note_move(self) -> None:
+        """Note that blocks were moved, which the next short rounds review."""
+        self._since_move, self._review_in_s = {}, _REVIEW_S
+
+    def _review(self, measured: Mapping[str, float], busy_s: float) -> None:
+        for worker, speed in measured.items():
+            self._since_move.setdefault(worker, []).append(speed)
+        self._review_in_s -= busy_s
+        if self._review_in_s <= 0.0:
+            self._speed |= {w: statistics.harmonic_mean(own) for w, own in self._since_move.items()}
+            self._review_in_s, self._is_reviewed = math.inf, True
 
     def capacity(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> dict[str, float]:
         """Estimate the speed of each worker that may be given blocks, for `assign_blocks`."""
@@ -323,9 +348,10 @@ class WorkerSpeeds:
     def is_uneven(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
         """Whether moving blocks may pay off, as a worker is too busy or could help and is idle."""
         n_blocks, busiest_s = len(self._block_nbytes), self._busiest_s(threads, placed)
-        if 1 < len(threads) < n_blocks and busiest_s >= UNEVEN_S:
+        if 1 < len(threads) < n_blocks and (busiest_s >= UNEVEN_S or self._is_reviewed):
             speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
-            if busiest_s * speed > _UNEVEN * sum(self._block_nbytes):
+            most = _UNEVEN_REVIEWED if self._is_reviewed else _UNEVEN
+            if busiest_s * speed > most * sum(self._block_nbytes):
                 return True
         least = self._typical(self._speed, 1.0) / _MOST_RATIO_SHORT
         idle = threads.keys() - set(placed.values())

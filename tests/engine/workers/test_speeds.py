@@ -60,6 +60,18 @@ def test_a_short_round_is_never_uneven():
     assert speeds_of(a=1e6, b=0.99 * load / UNEVEN_S).is_uneven(THREADS, EVEN)
 
 
+@pytest.mark.parametrize(("speed", "n_uneven"), [(1e4, 1), (0.6e4, 0)])
+def test_a_move_is_undone_if_short_rounds_show_that_the_worker_is_not_slow(speed, n_uneven):
+    speeds, skewed = speeds_of(a=1e4, b=10.0), dict(enumerate("aaaaabbb"))
+    speeds.note_move()
+    found = []
+    for chance in [0.7, 1.75] * 100:  # b's times are right in the mean
+        speeds.learn({"a": 1e4, "b": chance * speed}, [], THREADS, busy_s=0.05)
+        if speeds.is_uneven(THREADS, skewed):
+            found.append(speeds.capacity(THREADS, skewed))
+    assert found == n_uneven * [pytest.approx(UNKNOWN, rel=0.02)]
+
+
 def test_a_round_is_uneven_when_an_able_worker_has_nothing():
     alone = dict.fromkeys(range(8), "a")
     assert speeds_of(a=1e6, b=1e6).is_uneven(THREADS, alone)
