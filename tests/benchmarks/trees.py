@@ -29,7 +29,6 @@ from dask_dml.datasets import synthetic
 from dask_dml.datasets.orders import encoded_orders
 from dask_dml.ensemble import HistGradientBoostingClassifier
 
-TURNS = 3
 LIMIT_S = 1_200.0  # for a fit of another program
 HELD_OUT = 11  # one row in so many
 ALONE, ON_DASK = ("LightGBM", "LightGBM, quantised"), ("lightgbm.dask", "xgboost.dask")
@@ -66,6 +65,7 @@ class Work(NamedTuple):
     task: Trees
     peers: tuple[str, ...]
     quality: Quality
+    n_turns: int = 5  # beside LightGBM: on a shared machine, one turn may be off by a third
 
 
 def code_orders(n_rows: int) -> Pair:
@@ -103,6 +103,7 @@ WORKS = {
         GROWN._replace(categories=tuple(range(14, 20))),
         ALONE,
         LOSS,
+        n_turns=3,
     ),
 }
 
@@ -149,13 +150,13 @@ def grow_in_turns(
             except PeerError as error:
                 run.remark = str(error)
                 del processes[peer]
-        for _ in range(TURNS):
+        for _ in range(work.n_turns):
             ours.seconds.append(_time_ours(model, work.task, folder))
             say(f"  ours: {ours.seconds[-1]:.3g} s")
             for peer, process in list(processes.items()):
                 run = others[peer]
-                if peer in ON_DASK and _is_far_behind(run, [*others.values()]):
-                    continue
+                if peer != peers[0] and run.seconds:
+                    continue  # its time is only shown
                 try:
                     run.seconds.append(process.fit(LIMIT_S)["seconds"])
                     say(f"  {peer}: {run.seconds[-1]:.3g} s")
@@ -180,11 +181,6 @@ def _time_ours(model: HistGradientBoostingClassifier, task: Trees, folder: Path)
         return seconds_of(lambda: model.fit(*pair))
 
 
-def _is_far_behind(run: Run, runs: list[Run]) -> bool:
-    """Whether a program took much longer than another, so that it needs no further turns."""
-    return bool(run.seconds) and run.median_s > 1.4 * min(each.median_s for each in runs)
-
-
 def bench_trees(work: Work, scale: float, python: str) -> Part:
     """Compare times and held-out predictions."""
     n_rows = int(work.n_rows * scale)
@@ -200,10 +196,10 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
         (folder / "task.json").write_text(json.dumps(work.task._asdict()))
         del X
         ours, others = grow_in_turns(work, ALONE, folder, python)
-        # Turns of their own, since each idle cluster takes an eighth of a core from all others.
+        # A turn of their own, since each idle cluster takes an eighth of a core from all others.
         on_dask = [peer for peer in ON_DASK if python and peer in work.peers]
         if on_dask:
-            again, found = grow_in_turns(work, on_dask, folder, python)
+            again, found = grow_in_turns(work._replace(n_turns=1), on_dask, folder, python)
             others |= found
     figures = []
     if python:
@@ -238,6 +234,8 @@ def _compare_times(
         return Figure(what, math.nan, "x", target, missing)
     ratios = [a / b for a, b in zip(ours.seconds, best.seconds, strict=False)]
     detail = f"{ours.median_s:.3g} s against {best.median_s:.3g} s of {best.program}{remark}"
+    if len(ratios) > 1:
+        detail += f"; {len(ratios)} turns from {min(ratios):.2f} to {max(ratios):.2f}"
     return Figure(what, statistics.median(ratios), "x", target, detail)
 
 
