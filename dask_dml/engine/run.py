@@ -124,19 +124,19 @@ def run(
     emit(FitStarted(spec, survey, n_rounds))
     results: list[RoundResult[Any]] = []
     # The bits of the solver's own products depend on the number of BLAS threads.
-    own_blas: Callable[[], Any] = single_threaded_blas if solver.uses_blas else nullcontext
+    limit_blas: Callable[[], Any] = single_threaded_blas if solver.uses_blas else nullcontext
     while not state.reason:
         n_steps = _do_steps(solver, executor, state, n_steps)
-        with own_blas():
+        with limit_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
         try:
-            with own_blas():
+            with limit_blas():
                 state = solver.tell(state, query, results[-1].total)
         except FitError as error:
             raise FitError(str(error), spec.run_id, n_rounds) from None
         if state.is_between:
-            results[-1] = replace(results[-1], total=None)  # so that its memory is used again
+            results[-1] = replace(results[-1], total=None)  # frees memory for the next answer
             continue
         share = query.share if len(results) == 1 else 1.0
         result, results = join_results(results), []

@@ -110,7 +110,8 @@ class Binner:
 
         DataError says that a column has too many categories.
         """
-        edges = [_find_edges(values, max_bins) for values in sample.rows.T]
+        with ThreadPoolExecutor(n_cores()) as pool:
+            edges = list(pool.map(lambda values: _find_edges(values, max_bins), sample.rows.T))
         for column, values in zip(categories, sample.categories, strict=True):
             edges[column] = values[~np.isnan(values)]
             if len(edges[column]) > _MOST_CATEGORIES:

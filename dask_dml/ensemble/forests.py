@@ -42,7 +42,7 @@ class VotingRows(GrowingRows):
     """
 
     _scored = slice(1, 2)
-    _travelling = (*GrowingRows._travelling, "_n_votes")
+    _pickled = (*GrowingRows._pickled, "_n_votes")
 
     def _clear_scores(self) -> None:
         self._scores = np.zeros((len(self._baseline), len(self._is_held_out)))

@@ -1,7 +1,7 @@
 """The rows of a block while trees grow on them, and the queries that grow trees.
 
 Blocks keep the place of every row in the trees that grow, and its score. If a block is lost, both
-are derived again from the finished trees and the splits so far; if it moves, only the places are.
+are derived again from the finished trees and the splits so far. Scores move with their block.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ class CountNodes(Query[Histograms]):
     def _count(self, blocks: Sequence[Block]) -> Histograms:
         n_counted, objective = [len(nodes) for nodes in self.counted], self.start.objective
         growing: list[GrowingRows] = [block.kept[ROWS] for block in blocks]
-        for rows in growing:  # or each block that was ever the first would keep some megabytes
+        for rows in growing:  # otherwise each block that once led a shard would keep megabytes
             rows.spare = growing[0].spare
         sums = growing[0].spare.empty((sum(n_counted), 3, int(self.offsets[-1])), np.int32)
         by_tree = np.split(sums, np.cumsum(n_counted)[:-1])
@@ -259,8 +259,8 @@ class GrowingRows:
 
     # Groups of rows whose scores a tree changes: 0 are those that it grew from, 1 the others.
     _scored = slice(0, 2)
-    # Attributes that go along to a disk or another worker: it takes all trees to compute them.
-    _travelling: tuple[str, ...] = ("_n_finished", "_baseline", "_scores")
+    # Attributes that go along to a disk or another worker: computing them again needs all trees.
+    _pickled: tuple[str, ...] = ("_n_finished", "_baseline", "_scores")
 
     def __init__(self, encoded: EncodedTarget, first: int, is_held_out: NDArray[np.bool_]) -> None:
         self._encoded, self._first, self._is_held_out = encoded, first, is_held_out
@@ -283,7 +283,7 @@ class GrowingRows:
         # Dask pickles in the event loop of its worker, which must not wait.
         if self._scoring.acquire(blocking=False):
             try:
-                known = deepcopy({k: v for k, v in vars(self).items() if k in self._travelling})
+                known = deepcopy({k: v for k, v in vars(self).items() if k in self._pickled})
             finally:
                 self._scoring.release()
         return type(self), (self._encoded, self._first, self._is_held_out), known
@@ -305,12 +305,13 @@ class GrowingRows:
         n_rows, n_trees = len(bins), len(objective.baseline) * objective.n_members
         with self._scoring:
             self._update_scores(bins, query)
+        # Arrays that belong together are assigned together, as memory may run out for one of them.
         if self.bins is not bins:
-            self.bins = np.ascontiguousarray(bins)
-            self._copy = np.ascontiguousarray(bins.T).T if objective.has_copy else self.bins
+            by_rows = np.ascontiguousarray(bins)
+            copy = np.asfortranarray(bins) if objective.has_copy else by_rows
+            self.bins, self._copy = by_rows, copy
         if self._order.shape != (n_trees, n_rows):
-            self._memory = np.empty((n_trees, 2 * n_rows), np.int32)
-            self._order = np.empty((n_trees, n_rows), np.int32)
+            self._memory, self._order = (np.empty((n_trees, n * n_rows), np.int32) for n in (2, 1))
         draws = self._draw(objective, query.n_finished)
         self._spans = []
         for t, order in enumerate(self._order):
@@ -319,32 +320,32 @@ class GrowingRows:
             order_rows(own, order)
             self._spans.append(np.array([[[0, n_drawn], [n_drawn, n_rows]]]))
         found = self._find_derivatives(objective, draws)
-        self.addresses = [self._locate(t) for t in range(n_trees)]
+        self.addresses = [self._locate(t, spans) for t, spans in enumerate(self._spans)]
         self.n_splits = [0] * n_trees
         return found
 
     def _update_scores(self, bins: NDArray[np.uint8], query: StartTrees) -> None:
         """Add the trees that the scores lack: by the places of the rows, or else by predicting."""
-        objective, n_known = query.objective, self._count_known(query.objective)
-        is_next = bool(self.n_splits and query.last) and all(
+        objective, n_scored = query.objective, self._count_known(query.objective)
+        has_earlier_splits = bool(self.n_splits and query.last) and all(
             n_done >= tree.splits.first
             for n_done, tree in zip(self.n_splits, query.last, strict=False)
         )
-        has_grown = is_next and n_known == query.n_finished - len(query.last)
-        if not has_grown and n_known != query.n_finished and query.trees is None:
+        grew_last_trees = has_earlier_splits and n_scored == query.n_finished - len(query.last)
+        if not grew_last_trees and n_scored != query.n_finished and query.trees is None:
             raise BehindError
         self._n_finished = -1  # in case memory runs out before all is done
-        if has_grown:
+        if grew_last_trees:
             for t, tree in enumerate(query.last):
                 part_blocks([self], t, tree.splits, objective.n_narrow)
                 self._add_leaves(t, tree)
-        elif n_known != query.n_finished:
+        elif n_scored != query.n_finished:
             assert query.trees is not None
-            if not 0 <= n_known < query.n_finished:
-                self._baseline, n_known = objective.baseline, 0
+            if not 0 <= n_scored < query.n_finished:
+                self._baseline, n_scored = objective.baseline, 0
                 self._clear_scores()
-            if n_known < query.n_finished:
-                self._add_trees(bins, query.trees, n_known, objective)
+            if n_scored < query.n_finished:
+                self._add_trees(bins, query.trees, n_scored, objective)
         self._n_finished, self.n_splits = query.n_finished, []
 
     def _count_known(self, objective: Objective) -> int:
@@ -356,7 +357,8 @@ class GrowingRows:
 
     def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
         """Add the predictions of the trees from a ``first`` one on."""
-        trees.take(first, len(trees)).add_predictions(bins, objective.n_narrow, self._scores)
+        missing = trees.take(first, len(trees)) if first else trees  # all blocks share its cache
+        missing.add_predictions(bins, objective.n_narrow, self._scores)
 
     def _draw(self, objective: Objective, n_finished: int) -> NDArray[np.uint8]:
         """Return how many times each row is drawn for the next trees, shape (members, n)."""
@@ -406,8 +408,8 @@ class GrowingRows:
         n_missing = 2 * n_splits + 1 - len(self._spans[t])
         if n_missing > 0:
             more = np.empty((max(n_missing, _MORE_NODES), 2, 2), np.int64)
-            self._spans[t] = np.concatenate([self._spans[t], more])
-            self.addresses[t] = self._locate(t)
+            spans = np.concatenate([self._spans[t], more])
+            self._spans[t], self.addresses[t] = spans, self._locate(t, spans)
 
     def bin_residuals(
         self, t: int, leaves: Sequence[int], upper: NDArray[np.int64]
@@ -421,9 +423,9 @@ class GrowingRows:
             wanted[self._order[t, start:stop]] = digit
         return bin_digits(ranks, wanted)
 
-    def _locate(self, t: int) -> tuple[int, ...]:
+    def _locate(self, t: int, spans: NDArray[np.int64]) -> tuple[int, ...]:
         """Return where compiled functions find what belongs to a tree; see `add_histograms`."""
-        arrays = self.bins, self._memory[t], self._order[t], self._spans[t], self._copy
+        arrays = self.bins, self._memory[t], self._order[t], spans, self._copy
         return len(self.bins), *(array.ctypes.data for array in arrays), *self._copy.strides
 
     def _add_leaves(self, t: int, tree: GrownTree) -> None:

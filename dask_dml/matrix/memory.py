@@ -28,7 +28,7 @@ class SpareMemory:
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
         memory = memoryview(b"")
-        with suppress(IndexError):  # asking first would race with other threads
+        with suppress(IndexError):  # another thread may take the last one after a check
             memory = self._free.pop()
         if len(memory) < n_bytes:  # pages that are not written to cost nothing
             memory = np.empty(max(n_bytes, _LEAST_BYTES), np.uint8).data

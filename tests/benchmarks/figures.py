@@ -31,9 +31,10 @@ class Figure:
         return self.value <= self.target
 
     def row(self) -> str:
-        value, target, mark = f"{self.value:.3g} {self.unit}", "none", ""
+        digits = 4 if abs(self.value - 1.0) < 0.02 else 3  # ratios of losses differ little from 1
+        value, target, mark = f"{self.value:.{digits}g} {self.unit}", "none", ""
         if math.isfinite(self.target):
-            target = f"at most {self.target:.3g} {self.unit}"
+            target = f"at most {self.target:.{digits}g} {self.unit}"
             mark = "yes" if self.reached else "**no**"
         return f"| {self.what} | {value} | {target} | {mark} | {self.detail} |"
 

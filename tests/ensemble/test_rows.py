@@ -109,16 +109,20 @@ def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, mon
     assert sum(n_predicted) == fit.queries[-1].n_finished
 
 
-def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch):
-    block, add_leaves, calls = forget(fit.block), GrowingRows._add_leaves, []
+@pytest.mark.parametrize(
+    ("owner", "name", "n_calls"),
+    [(GrowingRows, "_add_leaves", 2), (GrowingRows, "_locate", 5), (np, "empty", 2)],
+)
+def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch, owner, name, n_calls):
+    block, function, calls = forget(fit.block), getattr(owner, name), []
 
     def fail_once(*arguments):
         calls.append(1)
-        if len(calls) == 2:
+        if len(calls) == n_calls:
             raise MemoryError
-        add_leaves(*arguments)
+        return function(*arguments)
 
-    monkeypatch.setattr(GrowingRows, "_add_leaves", fail_once)
+    monkeypatch.setattr(owner, name, fail_once)
     n_failed = 0
     for query, answer in zip(fit.queries, fit.answers, strict=True):
         try:

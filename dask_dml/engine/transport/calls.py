@@ -85,12 +85,12 @@ class Answer(NamedTuple):
         is_small = count_bytes([value for _, value in self.nodes]) < _SMALL_BYTES
         return self._replace(nodes=dumps(self.nodes) if is_small else Serialize(self.nodes))
 
-    def to_message(self, mailbox: str) -> Message:
+    def to_message(self, mailbox_address: str) -> Message:
         """Return the answer as it is sent without an event loop, its arrays perhaps by mailbox."""
         buffers: list[Any] = []
         content = dumps(tuple(self), buffer_callback=buffers.append)
         arrays = [np.frombuffer(buffer, np.uint8) for buffer in buffers]
-        if deliver(mailbox, arrays):
+        if deliver(mailbox_address, arrays):
             return Message("answer", {"content": content, "delivered": [*map(len, arrays)]})
         numbered = {str(n): array for n, array in enumerate(arrays)}
         return Message("answer", {"content": content, "delivered": []}, numbered)
@@ -170,22 +170,26 @@ class Calls:
     def _call_directly(self, call: RoundCall, is_bulky: bool) -> list[Answer]:
         """Call workers on this machine, without event loops."""
         deadline_s, waiting = time.monotonic() + call.limit_s + STEP_S, {}
-        for worker, shards in call.below.items():
-            if worker not in self._callers:
-                self._callers[worker] = self._connect(worker)
+        for worker in call.below.keys() - self._callers.keys():
+            self._callers[worker] = self._connect(worker)
+        for number, (worker, shards) in enumerate(call.below.items()):
             caller, address, mailbox = self._callers[worker]
-            lent = mailbox.lend() if is_bulky else ""
-            own = {"call": call._replace(below={}, shards=shards), "mailbox": lent}
+            mailbox_address = mailbox.lend() if is_bulky else ""
+            own = {
+                "call": call._replace(below={}, shards=shards),
+                "mailbox": mailbox_address,
+                "share": (number, len(call.below)),
+            }
             receive = caller.send(address, Message("call", own), _MARGIN_S)
-            waiting[worker] = receive, mailbox if lent else None
+            waiting[worker] = receive, mailbox if mailbox_address else None
         answers = []
-        for worker, (receive, used) in waiting.items():
+        for worker, (receive, lent_mailbox) in waiting.items():
             answer = receive(max(deadline_s - time.monotonic(), STEP_S))
             if answer is None:
                 self._disconnect(worker)
                 answers.append(Answer([], [], [(worker, "did not answer in time")]))
             else:
-                answers.append(Answer.from_message(answer, used))
+                answers.append(Answer.from_message(answer, lent_mailbox))
         return answers
 
     def _connect(self, worker: str) -> tuple[TCPCaller, str, Mailbox]:

@@ -37,9 +37,9 @@ class Mailbox:
         self._is_free = True
 
     def lend(self) -> str:
-        """Return the address for one call of `deliver`; it is empty while the mailbox is in use.
+        """Return an address for one call of `deliver`, or "" while the mailbox is in use.
 
-        That lasts until `take` is called, and nothing refers to its arrays any more.
+        It is in use from now until the arrays that `take` returns are freed.
         """
         if not self._is_free:
             return ""

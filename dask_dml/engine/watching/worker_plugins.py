@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
-import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -28,6 +26,7 @@ from dask_dml.engine.transport.calls import (
     ask_server,
     forward_call,
 )
+from dask_dml.engine.transport.cores import stay_awake, take_share
 from dask_dml.engine.transport.wires.protocol import Message
 from dask_dml.engine.transport.wires.sockets import TCPWire
 from dask_dml.engine.watching.preemption import PreemptionWatch
@@ -303,11 +302,14 @@ class WorkerHelper(WorkerPlugin):
     def open_wire(self) -> tuple[str, bytes]:
         """Return an address for calls without event loops, on this machine, and its key."""
         if self._wire is None:
-            self._wire = TCPWire("127.0.0.1", self._answer_directly, self._key)
+            self._wire = TCPWire(
+                "127.0.0.1", self._answer_directly, self._key, after_answer=stay_awake
+            )
         return self._wire.address, self._key
 
     def _answer_directly(self, message: Message) -> Message:
-        _wake_politely()
+        number, n_workers = message.values["share"]
+        take_share(number, n_workers, self._worker.state.nthreads)
         answer = self._resident.do(RoundCall(*message.values["call"]), n_here=1)
         return answer.to_message(message.values["mailbox"])
 
@@ -324,16 +326,6 @@ class WorkerHelper(WorkerPlugin):
                 except OSError as error:
                     logger.info("the scheduler did not take the notice %s: %r", notice, error)
             await asyncio.sleep(_NOTICE_S)
-
-
-def _wake_politely() -> None:
-    """Have Linux let the thread that wakes this one go on, even if both are on one core.
-
-    Otherwise the first worker of a call often stops the client before it has called the others.
-    """
-    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(OSError):  # a sandbox may refuse it
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., Any]]) -> None:

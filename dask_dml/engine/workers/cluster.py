@@ -133,7 +133,7 @@ class ClusterExecutor(Executor):
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         """Ask all blocks, add up the answers, and adapt to changes among the workers."""
-        watch, kind = Stopwatch(), query.label
+        watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
         shards = self._cut_shards(1 if query.is_joint or query.is_bulky else MOST_SHARDS)
         is_large = (
             self.parts is None
@@ -146,6 +146,8 @@ class ClusterExecutor(Executor):
             self._compare_blas(round_.records)
             seconds = watch.seconds
             faults = self._redistribute(seconds, kind, round_)
+        if self.blocks.placed != placed:
+            self._speeds.note_move()
         total = round_.total.value
         self._answer_nbytes[kind] = 0 if query.is_bulky else total.nbytes
         return RoundResult(
@@ -291,7 +293,7 @@ class ClusterExecutor(Executor):
         return placed
 
     def _find_room(self) -> dict[str, float]:
-        """Return the memory for blocks of each worker that has a limit, if all blocks stay."""
+        """Return the bytes that blocks may fill on workers with a limit; none unless all stay."""
         limits = self.workers.memory_limits() if self.is_resident else {}
         return {worker: RESIDENT_SHARE * limit for worker, limit in limits.items() if limit}
 
@@ -396,8 +398,6 @@ class ClusterExecutor(Executor):
         if not is_calm:
             # Paused workers can still send their blocks to others, suspects may not be able to.
             n_moved = self.blocks.place(unavailable & now.keys())
-        if n_moved:
-            self._speeds.note_move()
         if n_moved and not gone and not arrived:
             names = ", ".join(sorted(unable)) or "none"
             evidence = f"loads were uneven, or workers were silent or paused: {names}"

@@ -5,7 +5,8 @@ workers did a worker's shard sooner, its speed is the one that it did not reach.
 blocks is taken to be a little faster after each round, so that it gets another chance.
 
 One short round says little, so it moves no blocks. But a worker that lost blocks for a moment's
-delay has to get them back: after each move, the mean speeds of some seconds decide once more.
+delay has to get them back. So a move is reviewed: speeds are averaged over some seconds of short
+rounds, and the placement is checked once more.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ _FORGIVEN = 1.2
 # Blocks are placed anew after a round that took this much longer than with even loads.
 _UNEVEN = 1.4
 UNEVEN_S = 0.5
-# Seconds of short rounds over which a move is reviewed, and `_UNEVEN` for their mean.
-_REVIEW_S, _UNEVEN_REVIEWED = 3.0, 1.12
+# Seconds of short rounds after which a move is reviewed.
+_REVIEW_S = 3.0
+# Replaces `_UNEVEN` in a review, as mean speeds vary less.
+_UNEVEN_REVIEWED = 1.12
 # Speed before the first round, and the number of rounds of a usual fit.
 _FIRST_SPEED = 1e9
 USUAL_ROUNDS = 20
@@ -120,15 +123,16 @@ def limit_capacity(
     Blocks that Dask spills to disk are read again in every round, which takes longer than to wait
     for a slow worker. If all together lack room, they are filled in proportion to it.
     """
-    scale = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
-    open_ = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
-    full: dict[str, float] = {}
+    overfill = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
+    others = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
+    full: dict[str, float] = {}  # bytes of the workers that get as much as they have room for
     while True:
-        unit_bytes = (total_bytes - sum(full.values())) / sum(map(capacity.__getitem__, open_))
-        first = open_[0]
-        if len(open_) == 1 or unit_bytes * capacity[first] <= scale * room_bytes[first]:
-            return {w: full[w] / unit_bytes if w in full else capacity[w] for w in capacity}
-        full[open_.pop(0)] = scale * room_bytes[first]
+        left_bytes = total_bytes - sum(full.values())
+        bytes_per_capacity = left_bytes / sum(capacity[worker] for worker in others)
+        most_bytes = overfill * room_bytes[others[0]]
+        if len(others) == 1 or bytes_per_capacity * capacity[others[0]] <= most_bytes:
+            return {**capacity, **{w: nbytes / bytes_per_capacity for w, nbytes in full.items()}}
+        full[others.pop(0)] = most_bytes
 
 
 def _share_out(nbytes: Mapping[int, float], due: Mapping[str, float]) -> dict[int, str]:
@@ -261,7 +265,7 @@ class WorkerSpeeds:
         # Speeds in the short rounds since the last move, and the time left until it is reviewed.
         self._since_move: dict[str, list[float]] = {}
         self._review_in_s = math.inf
-        self._is_reviewed = False  # whether the speeds are means of these rounds
+        self._has_mean_speeds = False  # true only in the round of a review
 
     def learn(
         self,
@@ -290,26 +294,30 @@ class WorkerSpeeds:
             if worker not in untried:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
         self._tried |= untried
-        self._is_reviewed = False
+        self._has_mean_speeds = False
         if busy_s < UNEVEN_S and self._review_in_s < math.inf:
             self._review(measured, busy_s)
 
     def note_move(self) -> None:
         """Note that blocks were moved, which the next short rounds review."""
-        self._since_move, self._review_in_s = {}, _REVIEW_S
+        # A move by a review is final: a block that is costly wherever it is would move for ever.
+        if not self._has_mean_speeds:
+            self._since_move, self._review_in_s = {}, _REVIEW_S
 
     def _review(self, measured: Mapping[str, float], busy_s: float) -> None:
         for worker, speed in measured.items():
             self._since_move.setdefault(worker, []).append(speed)
         self._review_in_s -= busy_s
         if self._review_in_s <= 0.0:
-            self._speed |= {w: statistics.harmonic_mean(own) for w, own in self._since_move.items()}
-            self._review_in_s, self._is_reviewed = math.inf, True
+            for worker, speeds in self._since_move.items():
+                # In the first round, the blocks that were moved had to catch up.
+                self._speed[worker] = statistics.harmonic_mean(speeds[1:] or speeds)
+            self._review_in_s, self._has_mean_speeds = math.inf, True
 
     def capacity(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> dict[str, float]:
         """Estimate the speed of each worker that may be given blocks, for `assign_blocks`."""
         typical = self._typical(threads, 1.0)
-        is_short = self._busiest_s(threads, placed) < UNEVEN_S
+        is_short = self._busiest_s(threads, placed) < UNEVEN_S and not self._has_mean_speeds
         most = _MOST_RATIO_SHORT if is_short else _MOST_RATIO
         return {
             worker: n_threads
@@ -348,9 +356,9 @@ class WorkerSpeeds:
     def is_uneven(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
         """Whether moving blocks may pay off, as a worker is too busy or could help and is idle."""
         n_blocks, busiest_s = len(self._block_nbytes), self._busiest_s(threads, placed)
-        if 1 < len(threads) < n_blocks and (busiest_s >= UNEVEN_S or self._is_reviewed):
+        if 1 < len(threads) < n_blocks and (busiest_s >= UNEVEN_S or self._has_mean_speeds):
             speed = sum(self._speed.get(worker, 0.0) * n for worker, n in threads.items())
-            most = _UNEVEN_REVIEWED if self._is_reviewed else _UNEVEN
+            most = _UNEVEN_REVIEWED if self._has_mean_speeds else _UNEVEN
             if busiest_s * speed > most * sum(self._block_nbytes):
                 return True
         least = self._typical(self._speed, 1.0) / _MOST_RATIO_SHORT

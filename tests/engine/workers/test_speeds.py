@@ -72,6 +72,18 @@ def test_a_move_is_undone_if_short_rounds_show_that_the_worker_is_not_slow(speed
     assert found == n_uneven * [pytest.approx(UNKNOWN, rel=0.02)]
 
 
+def test_a_review_believes_that_a_worker_is_much_slower_and_is_not_reviewed_itself():
+    speeds, found = speeds_of(a=1e4, b=1e3), []
+    speeds.note_move()
+    for _ in range(100):
+        speeds.learn({"a": 1e4, "b": 1e3}, [], THREADS, busy_s=0.4)
+        if speeds.is_uneven(THREADS, EVEN):
+            found.append(speeds.capacity(THREADS, EVEN))
+            speeds.note_move()
+    (capacity,) = found
+    assert capacity["a"] == pytest.approx(10 * capacity["b"])
+
+
 def test_a_round_is_uneven_when_an_able_worker_has_nothing():
     alone = dict.fromkeys(range(8), "a")
     assert speeds_of(a=1e6, b=1e6).is_uneven(THREADS, alone)

@@ -160,6 +160,7 @@ class TCPWire(TCPCaller, Wire):
     """Answers the messages of others, besides sending them some, with TLS where the cluster has it.
 
     - ``server_tls``, ``client_tls``: the cluster's own.
+    - ``after_answer``: called with the connection, before its thread waits for the next message.
     - ``dropped``: number of messages that were dropped, by reason.
     """
 
@@ -170,9 +171,10 @@ class TCPWire(TCPCaller, Wire):
         key: bytes,
         server_tls: ssl.SSLContext | None = None,
         client_tls: ssl.SSLContext | None = None,
+        after_answer: Callable[[socket.socket], None] = lambda _: None,
     ) -> None:
         super().__init__(key, client_tls)
-        self._handler, self._server_tls = handler, server_tls
+        self._handler, self._server_tls, self._after_answer = handler, server_tls, after_answer
         self._listener = open_port(host)
         self._open.add(self._listener)
         self.address = f"{host}|{self._listener.getsockname()[1]}"
@@ -205,6 +207,7 @@ class TCPWire(TCPCaller, Wire):
             self._keep(accepted)
             while True:
                 _send(accepted, encode_in_pieces(self._handler(_receive(accepted))))
+                self._after_answer(accepted)
         except EOFError:
             pass  # the other side has closed
         except MessageError as error:
