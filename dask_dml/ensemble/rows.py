@@ -34,7 +34,7 @@ from dask_dml.matrix.sampling import count_draws
 ROWS = "rows"
 _KEPT = frozenset({"X", "kept"})
 # Rows whose losses are computed together, so that they stay in a processor's cache.
-_PIECE_ROWS = 16_384
+_PIECE_ROWS = 32_768
 # Nodes for which memory is added at least.
 _MORE_NODES = 256
 
@@ -368,7 +368,7 @@ class GrowingRows:
         for member, drawn in enumerate(draws):
             drawn[:] = count_draws(self._first, n_rows, objective.drawn, seed + member)
         may_grow = ~self._is_held_out if weight is None else ~self._is_held_out & (weight > 0.0)
-        return draws * may_grow
+        return np.multiply(draws, may_grow, out=draws)
 
     def _find_derivatives(self, objective: Objective, draws: NDArray[np.uint8]) -> LossSums:
         """Compute the derivatives of the loss, which stay as float32 until they are packed."""
@@ -376,7 +376,7 @@ class GrowingRows:
 
         target, weight, _ = self._encoded
         losses, measures = np.zeros((2, 2)), np.zeros((len(self._memory), 3, 2))
-        terms, none = row_terms(objective.loss), np.empty((0, 0))
+        terms, none = row_terms(objective.loss, self.spare.empty), np.empty((0, 0))
         for start in range(0, len(target), _PIECE_ROWS):
             own = slice(start, start + _PIECE_ROWS)
             found = terms(self._scores[:, own].T, target[own], 2)

@@ -18,7 +18,7 @@ import numpy as np
 from comparison import PeerError, PeerProcess
 from figures import Contender, Figure, Part, say
 from growth import in_turns, seconds_of
-from peers import WARM_UP_ROWS, Rows, load_on_workers
+from peers import Rows, load_on_workers
 from sklearn.ensemble import HistGradientBoostingClassifier as SklearnClassifier
 from sklearn.metrics import log_loss, roc_auc_score
 from tables import time_of_one_row
@@ -174,10 +174,9 @@ def grow_in_turns(
 def _time_ours(model: HistGradientBoostingClassifier, task: Trees, folder: Path) -> float:
     """Time a fit on a cluster of its own: an idle one would slow LightGBM down by a third."""
     X, y = (np.load(folder / f"{name}.npy", mmap_mode="r") for name in ("X", "y"))
-    few = Rows(X[:WARM_UP_ROWS], y[:WARM_UP_ROWS], folder)
     with cluster() as client:
-        make_ours(task.shortened).fit(*load_on_workers(client, few))
         pair = load_on_workers(client, Rows(X, y, folder))
+        make_ours(task.shortened).fit(*pair)  # the workers load the compiled functions
         return seconds_of(lambda: model.fit(*pair))
 
 

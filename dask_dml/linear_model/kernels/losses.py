@@ -84,13 +84,16 @@ def _callback(function: Callable[..., None]) -> Any:
     return callback(function, SIGNATURE)
 
 
-def row_terms(loss: Loss) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:
+def row_terms(
+    loss: Loss, allocate: Callable[..., Array] = np.empty
+) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:
     """Return a function like `Loss.evaluate`, compiled if there is one for this loss.
 
-    Each call may overwrite the terms that the last call returned.
+    Each call may overwrite the terms that the last call returned. ``allocate`` makes their
+    memory, given a shape and a dtype.
     """
     known = compiled_loss(loss)
-    return loss.evaluate if known is None else _RowTerms(known)
+    return loss.evaluate if known is None else _RowTerms(known, allocate)
 
 
 class _RowTerms:
@@ -100,14 +103,15 @@ class _RowTerms:
     computing the losses.
     """
 
-    def __init__(self, loss: CompiledLoss) -> None:
-        self._loss = loss
+    def __init__(self, loss: CompiledLoss, allocate: Callable[..., Array]) -> None:
+        self._loss, self._allocate = loss, allocate
         self._rows, self._outputs = np.empty((2, 0)), np.empty((3, 0))
 
     def __call__(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         loss, n_rows, n_outputs = self._loss, *scores.shape
         if self._outputs.shape[1] < n_rows * n_outputs or self._rows.shape[1] < n_rows:
-            self._rows, self._outputs = np.empty((2, n_rows)), np.empty((3, n_rows * n_outputs))
+            self._rows = self._allocate((2, n_rows), np.float64)
+            self._outputs = self._allocate((3, n_rows * n_outputs), np.float64)
         losses, values = self._rows[:, :n_rows]
         by_output, residuals, curvatures = (
             numbers[: n_rows * n_outputs].reshape(n_outputs, n_rows) for numbers in self._outputs
