@@ -172,7 +172,7 @@ def grow_in_turns(
 
 
 def _time_ours(model: HistGradientBoostingClassifier, task: Trees, folder: Path) -> float:
-    """Time a fit on a cluster of its own: an idle one would slow LightGBM down by a third."""
+    """Time a fit on a cluster of its own: an idle one would take time from LightGBM."""
     X, y = (np.load(folder / f"{name}.npy", mmap_mode="r") for name in ("X", "y"))
     with cluster() as client:
         pair = load_on_workers(client, Rows(X, y, folder))
