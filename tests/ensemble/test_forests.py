@@ -65,7 +65,7 @@ def test_forest_does_not_depend_on_blocks_and_lost_rows(monkeypatch):
     start = GrowingRows.start
 
     def start_anew(rows, bins, query):
-        rows._forget()
+        GrowingRows.__init__(rows, rows._encoded, rows._first, rows._is_held_out)
         return start(rows, bins, query)
 
     monkeypatch.setattr(GrowingRows, "start", start_anew)
