@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -231,16 +232,11 @@ class ClusterExecutor(Executor):
     def _fits_in_memory(self) -> bool:
         if isinstance(self.source, DaskSource) and self.source.is_on_cluster:
             return True
-        limits = self.workers.memory_limits()
-        # Parts of a table are larger than its blocks, and take more while they are read.
-        read_nbytes = self.source.read_nbytes
-        in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
+        room_bytes = self._find_room()
         for owner, blocks in self._blocks_of.items():
             nbytes = sum(self._column_block_nbytes[block] for block in blocks)
-            allowed = self.workers.workers_of(owner)
-            theirs = [limits[worker] for worker in allowed if worker in limits]
-            have = sum(min(RESIDENT_SHARE * limit, limit - in_use) for limit in theirs)
-            if not all(theirs) or nbytes <= have:
+            have = sum(room_bytes.get(worker, 0.0) for worker in self.workers.workers_of(owner))
+            if nbytes <= have:
                 continue
             if isinstance(self.source, ArraySource):
                 raise ClusterError(
@@ -251,6 +247,16 @@ class ClusterExecutor(Executor):
                 )
             return False
         return True
+
+    def _find_room(self) -> dict[str, float]:
+        """Return the bytes that blocks may fill on each worker, if all of them stay; above 0."""
+        # Parts of a table are larger than its blocks, and take more while they are read.
+        read_nbytes = self.source.read_nbytes
+        in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
+        return {
+            worker: max(min(RESIDENT_SHARE * limit, limit - in_use), 1.0) if limit else math.inf
+            for worker, limit in self.workers.memory_limits().items()
+        }
 
     def memory_for_blocks(self, read_nbytes: float) -> dict[str, float]:
         """Memory of each worker for blocks that stay, if not all blocks can stay.
@@ -274,7 +280,7 @@ class ClusterExecutor(Executor):
         """Choose a worker for each column block, given the workers that hold it."""
         capacity = self._speeds.capacity(self._able(), self.blocks.placed)
         worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
-        room_bytes = self._find_room()
+        room_bytes = self._find_room() if self.is_resident else {}
         placed: dict[int, str] = {}
         for owner, blocks in self._blocks_of.items():
             allowed = self.workers.workers_of(owner) if owner else capacity
@@ -291,11 +297,6 @@ class ClusterExecutor(Executor):
                 found = assign_blocks(nbytes, limit_capacity(theirs, room_bytes, sum(nbytes)), held)
             placed |= {blocks[number]: worker for number, worker in found.items()}
         return placed
-
-    def _find_room(self) -> dict[str, float]:
-        """Return the bytes that blocks may fill on workers with a limit; none unless all stay."""
-        limits = self.workers.memory_limits() if self.is_resident else {}
-        return {worker: RESIDENT_SHARE * limit for worker, limit in limits.items() if limit}
 
     def _is_even(self) -> bool:
         """Whether blocks are shared as evenly as pays off."""

@@ -219,3 +219,10 @@ def test_fast_workers_get_no_more_than_they_have_room_for(workers, total):
         assert nbytes <= overfull * room[worker] * (1 + 1e-9)
         is_full = nbytes == pytest.approx(overfull * room[worker])
         assert is_full or nbytes / speed[worker] == pytest.approx(longest)
+
+
+def test_a_worker_without_a_memory_limit_takes_what_others_have_no_room_for():
+    capacity = limit_capacity(
+        {"small": 1.0, "large": 1.0}, {"small": 10.0, "large": float("inf")}, 100.0
+    )
+    assert capacity["small"] / sum(capacity.values()) == pytest.approx(0.1)
