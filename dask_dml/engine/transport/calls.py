@@ -31,7 +31,7 @@ from distributed.protocol.serialize import Serialize
 from dask_dml.data.source import RowRange
 from dask_dml.engine.query import Block, Query, ShardResult, TreeSum, count_bytes, cut_block
 from dask_dml.engine.transport.client import in_loop
-from dask_dml.engine.transport.mailbox import Mailbox, deliver
+from dask_dml.engine.transport.mailbox import Mailbox
 from dask_dml.engine.transport.wires.protocol import Message
 from dask_dml.engine.transport.wires.sockets import TCPCaller
 from dask_dml.errors import ClusterError
@@ -85,21 +85,17 @@ class Answer(NamedTuple):
         is_small = count_bytes([value for _, value in self.nodes]) < _SMALL_BYTES
         return self._replace(nodes=dumps(self.nodes) if is_small else Serialize(self.nodes))
 
-    def to_message(self, mailbox_address: str) -> Message:
-        """Return the answer as it is sent without an event loop, its arrays perhaps by mailbox."""
+    def to_message(self) -> Message:
+        """Return the answer as it is sent without an event loop."""
         buffers: list[Any] = []
         content = dumps(tuple(self), buffer_callback=buffers.append)
-        arrays = [np.frombuffer(buffer, np.uint8) for buffer in buffers]
-        if deliver(mailbox_address, arrays):
-            return Message("answer", {"content": content, "delivered": [*map(len, arrays)]})
-        numbered = {str(n): array for n, array in enumerate(arrays)}
-        return Message("answer", {"content": content, "delivered": []}, numbered)
+        arrays = {str(n): np.frombuffer(buffer, np.uint8) for n, buffer in enumerate(buffers)}
+        return Message("answer", {"content": content}, arrays)
 
     @classmethod
-    def from_message(cls, message: Message, mailbox: Mailbox | None) -> Answer:
+    def from_message(cls, message: Message) -> Answer:
         """Rebuild an answer from `to_message`."""
-        delivered = [] if mailbox is None else mailbox.take(message.values["delivered"])
-        return cls(*loads(message.values["content"], buffers=delivered or message.arrays.values()))
+        return cls(*loads(message.values["content"], buffers=message.arrays.values()))
 
 
 class Calls:
@@ -189,7 +185,8 @@ class Calls:
                 self._disconnect(worker)
                 answers.append(Answer([], [], [(worker, "did not answer in time")]))
             else:
-                answers.append(Answer.from_message(answer, lent_mailbox))
+                answer = answer if lent_mailbox is None else lent_mailbox.take(answer)
+                answers.append(Answer.from_message(answer))
         return answers
 
     def _connect(self, worker: str) -> tuple[TCPCaller, str, Mailbox]:

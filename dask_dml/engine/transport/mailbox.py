@@ -1,6 +1,6 @@
-"""Shared memory in which a worker on this machine leaves the arrays of a large answer.
+"""Shared memory in which a worker on this machine leaves a large answer.
 
-A socket copies them twice, and takes new pages for that. A mailbox is a file in memory that has no
+A socket copies it twice, and takes new pages for that. A mailbox is a file in memory that has no
 name in any folder, so nothing is left of it when a process is killed. Only Linux has such files.
 """
 
@@ -11,21 +11,20 @@ import mmap
 import os
 import secrets
 import sys
+import threading
 import weakref
-from collections.abc import Sequence
 from contextlib import ExitStack
-from itertools import accumulate
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+
+from dask_dml.engine.transport.wires.protocol import Message, decode, encode_in_pieces
 
 logger = logging.getLogger(__name__)
 
 # Smaller answers are faster by socket. Pages of a mailbox that are not written to cost nothing.
 _LEAST_BYTES, _MOST_BYTES = 2**17, 2**26
-_ALIGNED_BYTES = 64
+_NOTICE = Message("delivered")
 
 
 class Mailbox:
@@ -37,9 +36,9 @@ class Mailbox:
         self._is_free = True
 
     def lend(self) -> str:
-        """Return an address for one call of `deliver`, or "" while the mailbox is in use.
+        """Return an address for one call of `Sender.deliver`, or "" while the mailbox is in use.
 
-        It is in use from now until the arrays that `take` returns are freed.
+        It is in use from now until the arrays of the message that `take` returns are freed.
         """
         if not self._is_free:
             return ""
@@ -51,13 +50,15 @@ class Mailbox:
                 logger.info("answers come by socket, as there is no shared memory: %s", error)
         return self._address
 
-    def take(self, sizes: Sequence[int]) -> list[NDArray[np.uint8]]:
-        """Return the arrays that were delivered, given their bytes, without copying them."""
+    def take(self, received: Message) -> Message:
+        """Return the answer, given the message from the socket, without copying its arrays."""
+        if received.kind != _NOTICE.kind:
+            self._is_free = True
+            return received
         assert self._memory is not None
         whole = np.frombuffer(self._memory, np.uint8)
         weakref.finalize(whole, setattr, self, "_is_free", True)
-        places = zip(_find_starts(sizes), sizes, strict=False)
-        return [whole[start : start + size] for start, size in places]
+        return decode(whole.data)
 
     def _create(self) -> None:
         if sys.platform != "linux" or not hasattr(os, "memfd_create"):
@@ -70,11 +71,35 @@ class Mailbox:
         self._address = f"/proc/{os.getpid()}/fd/{descriptor}|{name}"
 
 
-def deliver(address: str, arrays: Sequence[NDArray[Any]]) -> bool:
-    """Write arrays into a mailbox; False if they have to be sent in another way."""
-    *starts, end = _find_starts([array.nbytes for array in arrays])
-    if sys.platform != "linux" or not (address and _LEAST_BYTES <= end <= _MOST_BYTES):
-        return False
+class Sender(threading.local):
+    """The worker's end of mailboxes.
+
+    The thread of a connection keeps its mailbox mapped until it ends: mapping takes longer than
+    writing an answer.
+    """
+
+    _address = ""
+    _memory: mmap.mmap | None = None
+
+    def deliver(self, address: str, answer: Message) -> Message:
+        """Write a large answer into a mailbox if possible; return the message for the socket."""
+        pieces = encode_in_pieces(answer) if address else []
+        if not _LEAST_BYTES <= sum(map(len, pieces)) <= _MOST_BYTES:
+            return answer
+        if address != self._address:
+            self._address, self._memory = address, _map(address)
+        if self._memory is None:
+            return answer
+        self._memory.seek(0)
+        for piece in pieces:
+            self._memory.write(piece)
+        return _NOTICE
+
+
+def _map(address: str) -> mmap.mmap | None:
+    """Map the mailbox of another process; None if this one cannot reach it."""
+    if sys.platform != "linux":
+        return None
     path, name = address.split("|")
     try:
         with ExitStack() as opened:
@@ -82,16 +107,10 @@ def deliver(address: str, arrays: Sequence[NDArray[Any]]) -> bool:
             found = os.open(path, os.O_PATH)
             opened.callback(os.close, found)
             if name not in Path(f"/proc/self/fd/{found}").readlink().name:
-                return False
-            file = os.open(f"/proc/self/fd/{found}", os.O_WRONLY)
+                return None
+            file = os.open(f"/proc/self/fd/{found}", os.O_RDWR)
             opened.callback(os.close, file)
-            places = zip(arrays, starts, strict=True)
-            return all(os.pwrite(file, array.data, at) == array.nbytes for array, at in places)
+            return mmap.mmap(file, _MOST_BYTES)
     except OSError as error:
-        logger.debug("an answer goes by socket, as %s cannot be written: %s", path, error)
-        return False
-
-
-def _find_starts(sizes: Sequence[int]) -> list[int]:
-    """Return the first byte of each array, and the end of the last one."""
-    return list(accumulate((size + -size % _ALIGNED_BYTES for size in sizes), initial=0))
+        logger.debug("answers go by socket, as %s cannot be written: %s", path, error)
+        return None

@@ -27,6 +27,7 @@ from dask_dml.engine.transport.calls import (
     forward_call,
 )
 from dask_dml.engine.transport.cores import stay_awake, take_share
+from dask_dml.engine.transport.mailbox import Sender
 from dask_dml.engine.transport.wires.protocol import Message
 from dask_dml.engine.transport.wires.sockets import TCPWire
 from dask_dml.engine.watching.preemption import PreemptionWatch
@@ -254,6 +255,7 @@ class WorkerHelper(WorkerPlugin):
         self._resident = ResidentShards(worker)
         self._key = secrets.token_bytes(32)
         self._wire: TCPWire | None = None
+        self._sender = Sender()
         self._handlers: dict[str, Callable[..., Any]] = {
             "dml_probe": self.probe,
             "dml_state": self.read_status,
@@ -311,7 +313,7 @@ class WorkerHelper(WorkerPlugin):
         number, n_workers = message.values["share"]
         take_share(number, n_workers, self._worker.state.nthreads)
         answer = self._resident.do(RoundCall(*message.values["call"]), n_here=1)
-        return answer.to_message(message.values["mailbox"])
+        return self._sender.deliver(message.values["mailbox"], answer.to_message())
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
         """Report each new notice of the cloud, until the scheduler takes it."""

@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import psutil
 import pytest
 
 from dask_dml.engine.transport.calls import Answer
-from dask_dml.engine.transport.mailbox import Mailbox
+from dask_dml.engine.transport.mailbox import Mailbox, Sender
 from dask_dml.engine.transport.wires.protocol import decode, encode
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others always use the socket")
 
 
-def send(mailbox, value, address=None, size=100_001):
+def send(mailbox, value, address=None, size=100_001, sender=None):
     """Return the arrays that the client gets, and the bytes that went by socket."""
     lent = mailbox.lend()
     arrays = [np.full(size, value, np.uint8), np.full(size, value, np.float64)]
-    frame = encode(Answer(arrays, [], []).to_message(address or lent))
-    found = Answer.from_message(decode(frame), mailbox if lent else None).nodes
+    frame = encode(
+        (sender or Sender()).deliver(address or lent, Answer(arrays, [], []).to_message())
+    )
+    received = decode(frame)
+    found = Answer.from_message(mailbox.take(received) if lent else received).nodes
     assert all(map(np.array_equal, found, arrays))
     assert all(each.flags.aligned and each.flags.writeable for each in found)
     return found, len(frame)
@@ -38,6 +42,12 @@ def test_an_answer_is_not_overwritten_while_a_part_of_it_is_in_use():
     del part
     assert send(mailbox, 3, size=10)[1] < 1_000
     assert send(mailbox, 4)[1] < 1_000
+
+
+def test_a_worker_answers_into_the_mailbox_that_the_call_names():
+    one, other, sender = Mailbox(), Mailbox(), Sender()
+    for value, mailbox in enumerate([one, one, other, one]):
+        assert send(mailbox, value, sender=sender)[1] < 1_000
 
 
 def test_a_mailbox_is_not_lent_again_while_a_late_answer_may_come():
@@ -65,4 +75,13 @@ def test_answers_come_by_socket_where_shared_memory_is_refused(monkeypatch):
 def test_a_mailbox_leaves_no_file_open():
     before = psutil.Process().num_fds()
     send(Mailbox(), 1)
+    assert psutil.Process().num_fds() <= before
+
+
+def test_a_worker_lets_go_of_a_mailbox_when_the_connection_ends():
+    mailbox, sender = Mailbox(), Sender()
+    send(mailbox, 1)
+    before = psutil.Process().num_fds()
+    with ThreadPoolExecutor(1) as connection:
+        assert connection.submit(lambda: send(mailbox, 2, sender=sender)[1]).result() < 1_000
     assert psutil.Process().num_fds() <= before

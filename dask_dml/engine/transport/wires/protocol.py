@@ -83,8 +83,8 @@ def encode_in_pieces(message: Message) -> list[Any]:
     return [LENGTH.pack(len(head)), head, _fill_up(LENGTH.size + len(head)), *pieces]
 
 
-def decode(frame: bytes | bytearray) -> Message:
-    """Rebuild a message from its bytes, of which the arrays of a `bytearray` stay a part."""
+def decode(frame: bytes | bytearray | memoryview) -> Message:
+    """Rebuild a message from its bytes. If these are writable, its arrays are views of them."""
     try:
         (size,) = LENGTH.unpack_from(frame)
         end = LENGTH.size + size
