@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -123,15 +122,14 @@ def run(
         passes += passes_before + spent
     emit(FitStarted(spec, survey, n_rounds))
     results: list[RoundResult[Any]] = []
-    # The bits of the solver's own products depend on the number of BLAS threads.
-    limit_blas: Callable[[], Any] = single_threaded_blas if solver.uses_blas else nullcontext
     while not state.reason:
         n_steps = _do_steps(solver, executor, state, n_steps)
-        with limit_blas():
+        # The bits of the solver's own products depend on the number of BLAS threads.
+        with single_threaded_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
         try:
-            with limit_blas():
+            with single_threaded_blas():
                 state = solver.tell(state, query, results[-1].total)
         except FitError as error:
             raise FitError(str(error), spec.run_id, n_rounds) from None

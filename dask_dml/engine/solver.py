@@ -72,8 +72,6 @@ S = TypeVar("S", bound=State)
 class Solver(Generic[S]):
     """A method that finds a model by queries, whoever answers them."""
 
-    uses_blas = True  # whether `ask` or `tell` may multiply matrices
-
     def start(self) -> S:
         """Return the state before the first round."""
         raise NotImplementedError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from os import PathLike
@@ -23,6 +23,7 @@ from dask_dml.data.ingest.rows import compute_columns
 from dask_dml.data.source import ArraySource, Source
 from dask_dml.engine.query import Block
 from dask_dml.engine.survey import Survey, SurveyQuery, TargetEncoder, TargetKind
+from dask_dml.engine.transport.cores import Helpers
 from dask_dml.ensemble.binning import Binner, SampledRows, SampleRows, bin_source
 from dask_dml.ensemble.explaining import (
     find_expected_scores,
@@ -35,7 +36,6 @@ from dask_dml.ensemble.solver import EnsembleSolver, EnsembleState
 from dask_dml.ensemble.trees import Ensemble, Link, Trees, apply_link
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.estimator import Estimator, RunParameters, WeightedClasses, undone_on_error
-from dask_dml.limits import n_cores
 from dask_dml.parameters import BinCount, Count, SomeShare, no_effect, with_parameters
 from dask_dml.persistence import Saved
 from dask_dml.rows import Rows, open_rows
@@ -191,7 +191,7 @@ class TreeEstimator(RunParameters, Estimator):
         X: Any,
         y: Any,
         sample_weight: Any,
-        make_solver: Callable[[Survey, Ensemble, int, Executor], EnsembleSolver],
+        make_solver: Callable[[Survey, Ensemble, int, Helpers], EnsembleSolver],
     ) -> tuple[EnsembleState, Survey]:
         """Grow trees on some rows, and set the attributes that all ensembles have.
 
@@ -204,7 +204,7 @@ class TreeEstimator(RunParameters, Estimator):
             return self._grow_trees(open_rows(X, y, sample_weight), make_solver)
 
     def _grow_trees(
-        self, rows: Rows, make_solver: Callable[[Survey, Ensemble, int, Executor], EnsembleSolver]
+        self, rows: Rows, make_solver: Callable[[Survey, Ensemble, int, Helpers], EnsembleSolver]
     ) -> tuple[EnsembleState, Survey]:
         first = self._find_earlier()
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
@@ -230,10 +230,8 @@ class TreeEstimator(RunParameters, Estimator):
                 )
             query = SurveyQuery(self._target_kind, opened.source.feature_names)
             survey = opened.survey(query)
-            with ThreadPoolExecutor(
-                max(n_cores() - 1, 1), thread_name_prefix="dml-splits"
-            ) as threads:
-                solver = make_solver(survey.total, first, seed, threads)
+            with closing(Helpers()) as helpers:
+                solver = make_solver(survey.total, first, seed, helpers)
                 spec = opened.describe("trees", type(solver.objective.loss).__name__)
                 # All trees are planned: the tolerance is only for stopping early.
                 spec = replace(spec, n_columns=n_columns, tol=0.0)

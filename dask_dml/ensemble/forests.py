@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from concurrent.futures import Executor
 from dataclasses import field, replace
 from numbers import Integral, Real
 from typing import Any, Literal, Self
@@ -15,6 +14,7 @@ from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.engine.survey import Survey
+from dask_dml.engine.transport.cores import Helpers
 from dask_dml.ensemble.base import TreeClassifier, TreeEstimator, TreeRegressor, round_off
 from dask_dml.ensemble.growing import GrownTree
 from dask_dml.ensemble.kernels.scores import keep_derivatives
@@ -165,7 +165,7 @@ class BaseForest(TreeEstimator):
         return self
 
     def _make_solver(
-        self, survey: Survey, first: Ensemble, seed: int, threads: Executor
+        self, survey: Survey, first: Ensemble, seed: int, helpers: Helpers
     ) -> EnsembleSolver:
         encoder, mean = self._encode(survey)
         baseline, pure_value = round_off(mean), math.inf
@@ -199,7 +199,7 @@ class BaseForest(TreeEstimator):
             parameters,
             encoder,
             KeepRows(VotingRows, survey.row_chunks, 0.0, seed),
-            threads,
+            helpers,
             self._max_iter,
             trees,
             np.empty((0, 2)),

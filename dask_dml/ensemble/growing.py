@@ -5,7 +5,6 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Sequence
-from concurrent.futures import Executor
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml.arrays import Array
+from dask_dml.engine.transport.cores import Helpers
 from dask_dml.ensemble.kernels.histograms import Scale
 from dask_dml.ensemble.trees import Trees
 from dask_dml.errors import IncompatibleError
@@ -108,12 +108,12 @@ class _Node:
 class HistogramMemory:
     """Memory for the histograms of the nodes of a tree, which later trees use again.
 
-    ``threads`` find splits in it.
+    ``helpers`` find splits in it.
     """
 
-    def __init__(self, n_bins: int, threads: Executor) -> None:
+    def __init__(self, n_bins: int, helpers: Helpers) -> None:
         self.histograms = np.empty((_MORE_HISTOGRAMS, 3, n_bins), np.int32)
-        self.threads = threads
+        self.helpers = helpers
         self._n_taken = 0
 
     def clear(self) -> None:
@@ -286,32 +286,26 @@ class Growth:
         least = parameters.min_rows, max(parameters.min_curvature, scale.least_curvature)
         settings = np.array([*units, parameters.penalty, *least], np.float64)
         allowed, bounds = self._find_allowed(nodes), np.array([node.bounds for node in nodes])
-        starts = iter(range(0, len(counted), _PAIRS))
 
-        def find() -> None:
-            for first in starts:  # until no thread finds any more
-                pairs, both = slice(first, first + _PAIRS), slice(2 * first, 2 * (first + _PAIRS))
-                find_splits(
-                    counted[pairs],
-                    places[pairs],
-                    self._memory.histograms,
-                    parameters.offsets,
-                    parameters.is_category,
-                    allowed[both],
-                    parameters.direction,
-                    bounds[both],
-                    settings,
-                    gains[both],
-                    columns[both],
-                    goes_left[both],
-                    left[both],
-                )
+        def find(first: int) -> None:
+            pairs, both = slice(first, first + _PAIRS), slice(2 * first, 2 * (first + _PAIRS))
+            find_splits(
+                counted[pairs],
+                places[pairs],
+                self._memory.histograms,
+                parameters.offsets,
+                parameters.is_category,
+                allowed[both],
+                parameters.direction,
+                bounds[both],
+                settings,
+                gains[both],
+                columns[both],
+                goes_left[both],
+                left[both],
+            )
 
-        helpers = [self._memory.threads.submit(find) for _ in range(_PAIRS, len(counted), _PAIRS)]
-        find()
-        for helper in helpers:
-            if not helper.cancel():
-                helper.result()
+        self._memory.helpers.run(find, range(0, len(counted), _PAIRS))
         rules = np.packbits(goes_left, axis=1, bitorder="little")
         found = zip(gains.tolist(), columns.tolist(), rules, left.tolist(), strict=True)
         for node, (gain, column, rule, (g, h, m)) in zip(nodes, found, strict=True):

@@ -179,10 +179,9 @@ class CountNodes(Query[Histograms]):
         """Add all blocks up at once: whole numbers have the same sum in any order."""
         watch, total = Stopwatch(), TreeSum[Histograms](n_blocks)
         blocks = sorted(blocks, key=lambda block: block.number)
-        found = self._count(blocks)
+        found, nothing = self._count(blocks), Histograms(None)
         for block in blocks:
-            total.add((0, block.number), found)
-            found = Histograms(None)
+            total.add((0, block.number), found if block is blocks[0] else nothing)
         return ShardResult(total.nodes, watch.seconds, worker)
 
     def _count(self, blocks: Sequence[Block]) -> Histograms:

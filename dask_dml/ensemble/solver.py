@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,6 +13,7 @@ from dask_dml.arrays import Array
 from dask_dml.engine.query import Block, Query, Step
 from dask_dml.engine.solver import Solver, State, check_convergence
 from dask_dml.engine.survey import TargetEncoder
+from dask_dml.engine.transport.cores import Helpers
 from dask_dml.ensemble.growing import GrownTree, Growth, HistogramMemory, TreeParameters
 from dask_dml.ensemble.quantiles import OFFSETS, QuantileSearch
 from dask_dml.ensemble.rows import (
@@ -55,7 +55,7 @@ class EnsembleSolver(Solver[EnsembleState]):
     parameters: TreeParameters
     encoder: TargetEncoder
     rows: KeepRows
-    threads: Executor  # they find splits
+    helpers: Helpers  # they find splits
     max_iter: int
     # Trees that are there already, and their curve; the objective has their baseline.
     first: Trees
@@ -65,12 +65,10 @@ class EnsembleSolver(Solver[EnsembleState]):
     # Rows in this process from which no trees grow, with the values of both steps.
     held_out: Sequence[Block] = ()
 
-    uses_blas = False
-
     def __post_init__(self) -> None:
         n_trees = self.objective.n_members * len(self.objective.baseline)
         n_bins = int(self.parameters.offsets[-1])
-        self._memory = [HistogramMemory(n_bins, self.threads) for _ in range(n_trees)]
+        self._memory = [HistogramMemory(n_bins, self.helpers) for _ in range(n_trees)]
         loss = self.objective.loss
         # Leaves of a loss without curvature get the quantile of their residuals at this level.
         self._level = loss.level if isinstance(loss, PinballLoss) else None

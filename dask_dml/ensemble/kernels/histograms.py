@@ -28,7 +28,7 @@ _DRAW = 2.0**-32  # makes numbers from 0 to 1 of 32 random bits
 # Rows whose memory is requested in advance.
 _ROWS_AHEAD = 48
 # Unsigned numbers, since numba lets signed ones count from the end of an array.
-_NONE, _ONE, _TWO, _BINS = map(np.uint64, (0, 1, 2, 256))
+_NONE, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
 # Columns whose additions the compiler writes out one by one, which is faster than a loop.
 _UNROLLED = 32
 
@@ -144,8 +144,11 @@ def add_histograms(
     ``sums`` has the shape (nodes, 3, bins), and is overwritten.
     """
     n_columns = len(offsets) - 1
-    # Narrow columns have 256 places each, whose numbers are constants for the compiler.
+    # Narrow columns have 256 places each, whose numbers are constants for the compiler. They are
+    # added four at a time: the bytes that fill up the last four go to places that nobody reads.
+    n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
     starts = np.array([256 * c for c in range(n_columns + 1)])
+    starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
     for c in range(n_narrow, n_columns):
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
     scratch = np.zeros(starts[n_columns], np.int64)
@@ -163,8 +166,8 @@ def add_histograms(
                     _unpack(scratch, starts, offsets, curvature_bits, sums[s])
                     n_added = 0
                 last = min(first + _MOST_ROWS - n_added, stop)
-                rows = order[first:last]
-                _add_rows(flat, width, packed, curvature_bits, rows, n_narrow, starts, scratch)
+                rows, layout = order[first:last], (width, n_narrow, n_unrolled)
+                _add_rows(flat, layout, packed, curvature_bits, rows, starts, scratch)
                 n_added += last - first
                 first = last
         _unpack(scratch, starts, offsets, curvature_bits, sums[s])
@@ -173,16 +176,15 @@ def add_histograms(
 @inlined
 def _add_rows(
     flat: NDArray[np.uint8],
-    width: int,
+    layout: tuple[int, int, int],
     packed: NDArray[np.int32],
     curvature_bits: int,
     rows: NDArray[np.int32],
-    n_narrow: int,
     starts: NDArray[np.int64],
     scratch: NDArray[np.int64],
 ) -> None:
     """Add the numbers of some rows in all columns, whose places have these ``starts``."""
-    last, n_unrolled = len(rows) - 1, min(n_narrow // 4 * 4, _UNROLLED)
+    last, (width, n_narrow, n_unrolled) = len(rows) - 1, layout
     for k in range(min(len(rows), _ROWS_AHEAD)):
         _request_row(flat, width, packed, rows[k])
     for k in range(len(rows)):
@@ -190,11 +192,13 @@ def _add_rows(
         i = np.uint64(rows[k])
         value, row = _widen(packed[i], curvature_bits), i * np.uint64(width)
         for group in range(0, _UNROLLED, 4):
-            if group + 4 > n_narrow:
+            if group >= n_unrolled:
                 break
+            # Read first: for all the compiler knows, an addition may change the bins.
+            at = row + np.uint64(group)
+            four = flat[at], flat[at + _ONE], flat[at + _TWO], flat[at + _THREE]
             for j in range(4):
-                b = np.uint64(flat[row + np.uint64(group + j)])
-                scratch[np.uint64(256 * (group + j)) + b] += value
+                scratch[np.uint64(256 * (group + j)) + np.uint64(four[j])] += value
         for c in range(np.uint64(n_unrolled), np.uint64(n_narrow)):
             scratch[c * _BINS + np.uint64(flat[row + c])] += value
         low = row + np.uint64(n_narrow)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
-from dask_dml.engine.transport.cores import stay_awake, take_share
+from dask_dml.engine.transport.cores import Helpers, stay_awake, take_share
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
 
@@ -55,3 +57,34 @@ def test_staying_awake_ends_by_itself_and_leaves_the_message_unread(everywhere):
         other.sendall(b"call")
         thread.submit(stay_awake, own).result()
         assert own.recv(10) == b"call"
+
+
+def test_helpers_leave_a_core_to_the_thread_that_they_help(everywhere, monkeypatch):
+    both_work, found = threading.Barrier(2, timeout=60), {}
+
+    def note_cores(_):
+        both_work.wait()
+        found[threading.get_ident()] = os.sched_getaffinity(0)
+
+    monkeypatch.setattr("dask_dml.engine.transport.cores.n_cores", lambda: 2)
+    with closing(Helpers()) as helpers:
+        helpers.run(note_cores, range(2))  # starts a helper
+        found.clear()
+        helpers.run(note_cores, range(2))
+    assert found.pop(threading.get_ident()) == everywhere
+    assert [len(cores) for cores in found.values()] == [len(everywhere) - 1]
+
+
+def test_each_number_is_done_once_and_an_error_of_a_helper_is_raised(everywhere):
+    done, both_work, own = [], threading.Barrier(2, timeout=60), threading.get_ident()
+
+    def fail_in_helper(_):
+        both_work.wait()
+        if threading.get_ident() != own:
+            raise MemoryError
+
+    with closing(Helpers()) as helpers:
+        helpers.run(done.append, range(1_000))
+        assert sorted(done) == list(range(1_000))
+        with pytest.raises(MemoryError):
+            helpers.run(fail_in_helper, range(2))
