@@ -88,8 +88,13 @@ def xgboost(task: Trees, rows: Rows) -> Any:
 
 
 PEERS: dict[str, tuple[Callable[[Trees, Rows], Any], str]] = {
-    "LightGBM": (lightgbm, "lightgbm"),
-    "LightGBM, quantised": (partial(lightgbm, use_quantized_grad=True), "lightgbm"),
+    # By default it chooses a way by a short trial, which on a shared machine often goes wrong.
+    "LightGBM, row-wise": (partial(lightgbm, force_row_wise=True), "lightgbm"),
+    "LightGBM, column-wise": (partial(lightgbm, force_col_wise=True), "lightgbm"),
+    "LightGBM, quantised": (
+        partial(lightgbm, force_row_wise=True, use_quantized_grad=True),
+        "lightgbm",
+    ),
     "lightgbm.dask": (partial(lightgbm, is_dask=True), "lightgbm"),
     "xgboost.dask": (xgboost, "xgboost-cpu"),
 }

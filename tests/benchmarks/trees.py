@@ -31,7 +31,8 @@ from dask_dml.ensemble import HistGradientBoostingClassifier
 
 LIMIT_S = 1_200.0  # for a fit of another program
 HELD_OUT = 11  # one row in so many
-ALONE, ON_DASK = ("LightGBM", "LightGBM, quantised"), ("lightgbm.dask", "xgboost.dask")
+ALONE = ("LightGBM, row-wise", "LightGBM, column-wise", "LightGBM, quantised")
+ON_DASK = ("lightgbm.dask", "xgboost.dask")
 GROWN = Trees(n_trees=100, n_leaves=255)
 
 
@@ -156,7 +157,7 @@ def grow_in_turns(
             for peer, process in list(processes.items()):
                 run = others[peer]
                 if peer != peers[0] and run.seconds:
-                    continue  # its time is only shown
+                    continue  # one turn for those that are slower, or only shown
                 try:
                     run.seconds.append(process.fit(LIMIT_S)["seconds"])
                     say(f"  {peer}: {run.seconds[-1]:.3g} s")
@@ -202,10 +203,10 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
             others |= found
     figures = []
     if python:
-        lightgbm, quantised = (others[peer] for peer in ALONE)
+        lightgbm, by_columns, quantised = (others[peer] for peer in ALONE)
         remark = f"; with quantised gradients {quantised.median_s:.3g} s"
         what = f"{title}, time over LightGBM with two threads"
-        figures.append(_compare_times(what, ours, [lightgbm], 0.8, remark))
+        figures.append(_compare_times(what, ours, [lightgbm, by_columns], 0.8, remark))
         if lightgbm.probability is not None:
             what, compare, unit, target = work.quality
             value = compare(test_y, ours.probability, lightgbm.probability)
