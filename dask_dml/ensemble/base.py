@@ -23,7 +23,7 @@ from dask_dml.data.ingest.rows import compute_columns
 from dask_dml.data.source import ArraySource, Source
 from dask_dml.engine.query import Block
 from dask_dml.engine.survey import Survey, SurveyQuery, TargetEncoder, TargetKind
-from dask_dml.engine.transport.cores import Helpers
+from dask_dml.engine.transport.cores import HelperThreads
 from dask_dml.ensemble.binning import Binner, SampledRows, SampleRows, bin_source
 from dask_dml.ensemble.explaining import (
     find_expected_scores,
@@ -191,7 +191,7 @@ class TreeEstimator(RunParameters, Estimator):
         X: Any,
         y: Any,
         sample_weight: Any,
-        make_solver: Callable[[Survey, Ensemble, int, Helpers], EnsembleSolver],
+        make_solver: Callable[[Survey, Ensemble, int, HelperThreads], EnsembleSolver],
     ) -> tuple[EnsembleState, Survey]:
         """Grow trees on some rows, and set the attributes that all ensembles have.
 
@@ -204,7 +204,9 @@ class TreeEstimator(RunParameters, Estimator):
             return self._grow_trees(open_rows(X, y, sample_weight), make_solver)
 
     def _grow_trees(
-        self, rows: Rows, make_solver: Callable[[Survey, Ensemble, int, Helpers], EnsembleSolver]
+        self,
+        rows: Rows,
+        make_solver: Callable[[Survey, Ensemble, int, HelperThreads], EnsembleSolver],
     ) -> tuple[EnsembleState, Survey]:
         first = self._find_earlier()
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
@@ -230,7 +232,7 @@ class TreeEstimator(RunParameters, Estimator):
                 )
             query = SurveyQuery(self._target_kind, opened.source.feature_names)
             survey = opened.survey(query)
-            with closing(Helpers()) as helpers:
+            with closing(HelperThreads()) as helpers:
                 solver = make_solver(survey.total, first, seed, helpers)
                 spec = opened.describe("trees", type(solver.objective.loss).__name__)
                 # All trees are planned: the tolerance is only for stopping early.

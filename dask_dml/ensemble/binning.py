@@ -187,7 +187,7 @@ def bin_source(source: Source, binner: Binner) -> Source:
     (X,) = source.parts
     chunks, meta = (X.chunks[0], (binner.width,)), np.empty((0, 0), np.uint8)
     bins = da.map_blocks(cast(Any, binner), X, dtype=np.uint8, chunks=chunks, meta=meta)
-    # Features become float64 before they are put into bins.
+    # A chunk of features, of at most 8 bytes each, is in memory while it is put into bins.
     read_nbytes = source.read_nbytes + 8.0 * X.shape[1] * max(X.chunks[0])
     return replace(
         source,

@@ -14,7 +14,7 @@ from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.engine.survey import Survey
-from dask_dml.engine.transport.cores import Helpers
+from dask_dml.engine.transport.cores import HelperThreads
 from dask_dml.ensemble.base import TreeClassifier, TreeEstimator, TreeRegressor, round_off
 from dask_dml.ensemble.growing import GrownTree
 from dask_dml.ensemble.kernels.scores import keep_derivatives
@@ -165,7 +165,7 @@ class BaseForest(TreeEstimator):
         return self
 
     def _make_solver(
-        self, survey: Survey, first: Ensemble, seed: int, helpers: Helpers
+        self, survey: Survey, first: Ensemble, seed: int, helpers: HelperThreads
     ) -> EnsembleSolver:
         encoder, mean = self._encode(survey)
         baseline, pure_value = round_off(mean), math.inf

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml.arrays import Array
-from dask_dml.engine.transport.cores import Helpers
+from dask_dml.engine.transport.cores import HelperThreads
 from dask_dml.ensemble.kernels.histograms import Scale
 from dask_dml.ensemble.trees import Trees
 from dask_dml.errors import IncompatibleError
@@ -108,10 +108,10 @@ class _Node:
 class HistogramMemory:
     """Memory for the histograms of the nodes of a tree, which later trees use again.
 
-    ``helpers`` find splits in it.
+    The threads ``helpers`` search these histograms for splits.
     """
 
-    def __init__(self, n_bins: int, helpers: Helpers) -> None:
+    def __init__(self, n_bins: int, helpers: HelperThreads) -> None:
         self.histograms = np.empty((_MORE_HISTOGRAMS, 3, n_bins), np.int32)
         self.helpers = helpers
         self._n_taken = 0

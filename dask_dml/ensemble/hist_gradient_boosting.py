@@ -17,7 +17,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml.arrays import Array
 from dask_dml.engine.query import Block
 from dask_dml.engine.survey import Survey, SurveyQuery, TargetEncoder
-from dask_dml.engine.transport.cores import Helpers
+from dask_dml.engine.transport.cores import HelperThreads
 from dask_dml.ensemble.base import TreeClassifier, TreeEstimator, TreeRegressor, round_off
 from dask_dml.ensemble.binning import Binner, bin_source
 from dask_dml.ensemble.rows import GrowingRows, KeepRows, Objective
@@ -170,7 +170,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         survey: Survey,
         first: Ensemble,
         seed: int,
-        helpers: Helpers,
+        helpers: HelperThreads,
     ) -> EnsembleSolver:
         encoder, mean = self._encode(survey)
         binner, loss, n_rows, share = first.binner, self._find_loss(), survey.n_rows, 0.0

@@ -13,7 +13,7 @@ from dask_dml.arrays import Array
 from dask_dml.engine.query import Block, Query, Step
 from dask_dml.engine.solver import Solver, State, check_convergence
 from dask_dml.engine.survey import TargetEncoder
-from dask_dml.engine.transport.cores import Helpers
+from dask_dml.engine.transport.cores import HelperThreads
 from dask_dml.ensemble.growing import GrownTree, Growth, HistogramMemory, TreeParameters
 from dask_dml.ensemble.quantiles import OFFSETS, QuantileSearch
 from dask_dml.ensemble.rows import (
@@ -55,7 +55,7 @@ class EnsembleSolver(Solver[EnsembleState]):
     parameters: TreeParameters
     encoder: TargetEncoder
     rows: KeepRows
-    helpers: Helpers  # they find splits
+    helpers: HelperThreads  # they find splits
     max_iter: int
     # Trees that are there already, and their curve; the objective has their baseline.
     first: Trees

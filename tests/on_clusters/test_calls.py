@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from functools import partial
 
+import psutil
 import pytest
-from distributed import wait
-from support.clusters import workers_of
+from distributed import Client, wait
+from support.clusters import start_cluster, workers_of
 
 from dask_dml.engine.transport import calls
 from dask_dml.engine.watching.monitor import MonitorClient
@@ -139,3 +141,16 @@ def test_without_the_fault_monitor_rounds_go_by_tasks(
     monkeypatch.setattr(MonitorClient, "_open", lambda self, policy: None)
     same_bits(descent().fit(*data), expected)
     assert called == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
+def test_calls_leave_the_threads_of_a_worker_with_several_as_they_are(problem, descent, called):
+    def describe_threads():
+        numbers = [thread.id for thread in psutil.Process().threads()]
+        return {(os.sched_getscheduler(n), *sorted(os.sched_getaffinity(n))) for n in numbers}
+
+    with start_cluster({"a": {"nthreads": 4}}) as cluster, Client(cluster) as client:
+        descent().fit(problem.lazy(problem.X), problem.lazy(problem.three))
+        (found,) = client.run(describe_threads).values()
+    assert called
+    assert len(found) == 1

@@ -51,7 +51,7 @@ class Mailbox:
         return self._address
 
     def take(self, received: Message) -> Message:
-        """Return the answer, given the message from the socket, without copying its arrays."""
+        """Return the ``received`` answer, or the one in the mailbox if that is only a notice."""
         if received.kind != _NOTICE.kind:
             self._is_free = True
             return received
@@ -74,8 +74,8 @@ class Mailbox:
 class Sender(threading.local):
     """The worker's end of mailboxes.
 
-    The thread of a connection keeps its mailbox mapped until it ends: mapping takes longer than
-    writing an answer.
+    Each connection has a thread, which keeps the mailbox mapped until the connection closes:
+    mapping takes longer than writing an answer.
     """
 
     _address = ""

@@ -263,7 +263,9 @@ class WorkerHelper(WorkerPlugin):
             "dml_open_wire": self.open_wire,
         }
         worker.handlers.update(self._handlers)
-        if getattr(worker, "nanny", None) is not None:  # otherwise it may be the client's process
+        # Without a nanny, it may be in the client's process.
+        self._has_own_process = getattr(worker, "nanny", None) is not None
+        if self._has_own_process:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._tell_client)
         watch = PreemptionWatch(
             dask.config.get("dml.preemption.provider", "auto"),
@@ -310,8 +312,9 @@ class WorkerHelper(WorkerPlugin):
         return self._wire.address, self._key
 
     def _answer_directly(self, message: Message) -> Message:
-        number, n_workers = message.values["share"]
-        take_share(number, n_workers, self._worker.state.nthreads)
+        # With more threads, this one may start some. In the client's process it would take its GIL.
+        if self._worker.state.nthreads == 1 and self._has_own_process:
+            take_share(*message.values["share"])
         answer = self._resident.do(RoundCall(*message.values["call"]), n_here=1)
         return self._sender.deliver(message.values["mailbox"], answer.to_message())
 

@@ -96,6 +96,7 @@ class ClusterExecutor(Executor):
         self.run_id = run_id or new_run_id()
         self.policy = policy or FaultPolicy()
         self._columns = source.columns
+        self._is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
         self._column_block_nbytes = [max(nbytes, 1.0) for nbytes in source.column_block_nbytes]
         # Column blocks of each owner; an empty name stands for data without an owner.
@@ -230,7 +231,7 @@ class ClusterExecutor(Executor):
     # -- which worker gets which block ------------------------------------------------------
 
     def _fits_in_memory(self) -> bool:
-        if isinstance(self.source, DaskSource) and self.source.is_on_cluster:
+        if self._is_on_cluster:
             return True
         room_bytes = self._find_room()
         for owner, blocks in self._blocks_of.items():
@@ -249,9 +250,9 @@ class ClusterExecutor(Executor):
         return True
 
     def _find_room(self) -> dict[str, float]:
-        """Return the bytes that blocks may fill on each worker, if all of them stay; above 0."""
+        """Return each worker's bytes for resident blocks: at least 1, infinite without a limit."""
         # Parts of a table are larger than its blocks, and take more while they are read.
-        read_nbytes = self.source.read_nbytes
+        read_nbytes = 0.0 if self._is_on_cluster else self.source.read_nbytes
         in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
         return {
             worker: max(min(RESIDENT_SHARE * limit, limit - in_use), 1.0) if limit else math.inf

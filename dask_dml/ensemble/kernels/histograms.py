@@ -145,7 +145,7 @@ def add_histograms(
     """
     n_columns = len(offsets) - 1
     # Narrow columns have 256 places each, whose numbers are constants for the compiler. They are
-    # added four at a time: the bytes that fill up the last four go to places that nobody reads.
+    # added in fours; if the last four reach into wide columns, those bytes go to spare places.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
     starts = np.array([256 * c for c in range(n_columns + 1)])
     starts[n_narrow] = 256 * max(n_narrow, n_unrolled)

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from dask_dml.engine.transport.cores import Helpers, stay_awake, take_share
+from dask_dml.engine.transport.cores import HelperThreads, stay_awake, take_share
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
 
@@ -25,11 +25,11 @@ def everywhere(monkeypatch):
     return cores
 
 
-def find_share(*shares, n_threads=1):
+def find_share(*shares):
     """Return the cores of a thread that has answered some calls."""
     with ThreadPoolExecutor(1) as thread:
         for share in shares:
-            thread.submit(take_share, *share, n_threads).result()
+            thread.submit(take_share, *share).result()
         return thread.submit(os.sched_getaffinity, 0).result()
 
 
@@ -39,9 +39,8 @@ def test_workers_have_no_core_in_common_and_other_threads_keep_all(everywhere):
     assert first | second == everywhere == os.sched_getaffinity(0)
 
 
-def test_cores_are_not_shared_out_among_too_many_workers_or_threads(everywhere):
+def test_cores_are_not_shared_out_among_too_many_workers(everywhere):
     assert find_share((0, 2), (0, len(everywhere) + 1)) == everywhere
-    assert find_share((0, 2), n_threads=2) == everywhere
 
 
 def test_cores_are_not_shared_out_under_a_quota(everywhere, monkeypatch):
@@ -52,7 +51,7 @@ def test_cores_are_not_shared_out_under_a_quota(everywhere, monkeypatch):
 def test_staying_awake_ends_by_itself_and_leaves_the_message_unread(everywhere):
     own, other = socket.socketpair()
     with own, other, ThreadPoolExecutor(1) as thread:
-        thread.submit(take_share, 0, 2, 1).result()
+        thread.submit(take_share, 0, 2).result()
         thread.submit(stay_awake, own).result()
         other.sendall(b"call")
         thread.submit(stay_awake, own).result()
@@ -67,7 +66,7 @@ def test_helpers_leave_a_core_to_the_thread_that_they_help(everywhere, monkeypat
         found[threading.get_ident()] = os.sched_getaffinity(0)
 
     monkeypatch.setattr("dask_dml.engine.transport.cores.n_cores", lambda: 2)
-    with closing(Helpers()) as helpers:
+    with closing(HelperThreads()) as helpers:
         helpers.run(note_cores, range(2))  # starts a helper
         found.clear()
         helpers.run(note_cores, range(2))
@@ -83,7 +82,7 @@ def test_each_number_is_done_once_and_an_error_of_a_helper_is_raised(everywhere)
         if threading.get_ident() != own:
             raise MemoryError
 
-    with closing(Helpers()) as helpers:
+    with closing(HelperThreads()) as helpers:
         helpers.run(done.append, range(1_000))
         assert sorted(done) == list(range(1_000))
         with pytest.raises(MemoryError):
