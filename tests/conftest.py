@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
 
@@ -18,6 +19,11 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("project")
+
+# The tests may run on a cloud VM, whose metadata service they must not contact. Workers and
+# programs that tests start inherit the variable.
+os.environ["DASK_DML__PREEMPTION__PROVIDER"] = "none"
+dask.config.set({"dml.preemption.provider": "none"})
 
 
 @pytest.fixture(scope="session", autouse=True)

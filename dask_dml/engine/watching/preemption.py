@@ -1,6 +1,7 @@
 """Asks the cloud whether it is about to take this machine away.
 
-Each cloud answers through a metadata service at a link-local address.
+Each cloud answers through a metadata service at a link-local address. Elsewhere that address may
+belong to anybody, so it is contacted only if the machine shows that it is a cloud VM.
 
 References
 ----------
@@ -13,13 +14,16 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -28,6 +32,19 @@ from tornado.httputil import HTTPInputError
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 METADATA_URL = "http://169.254.169.254"
+DMI_FOLDER = Path("/sys/class/dmi/id")
+# Text in a DMI field or, for sandboxes that hide DMI, in an environment variable, that only the
+# VMs of one provider have. Credentials and regions prove nothing, since laptops have them too.
+DMI_EVIDENCE = (
+    ("aws", "sys_vendor", "Amazon EC2"),
+    ("aws", "bios_version", "amazon"),  # instances on Xen
+    ("google", "product_name", "Google Compute Engine"),
+    ("azure", "chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
+)
+ENVIRONMENT_EVIDENCE = (
+    ("aws", "AWS_EXECUTION_ENV", "EC2"),
+    ("azure", "AZ_BATCH_NODE_ID", ""),
+)
 MOST_BYTES = 65_536
 WORD = re.compile(r"[\w.=+/-]{1,1024}")
 
@@ -51,11 +68,23 @@ class PreemptionNotice:
     detail: str  # text for people
 
 
+def detect_provider() -> str:
+    """Return the cloud that this machine belongs to, or "none", without using the network."""
+    for provider, field, text in DMI_EVIDENCE:
+        with suppress(OSError):
+            if text in (DMI_FOLDER / field).read_text(errors="replace"):
+                return provider
+    for provider, variable, text in ENVIRONMENT_EVIDENCE:
+        if variable in os.environ and text in os.environ[variable]:
+            return provider
+    return "none"
+
+
 class PreemptionWatch:
     """Watches for a preemption notice of this machine's cloud.
 
-    - ``provider``, one of "auto", "aws", "google", "azure", "none": "auto" finds the provider at
-      the first poll; "none" never asks.
+    - ``provider``, one of "auto", "aws", "google", "azure", "none": "auto" is that of
+      `detect_provider`, or with a ``base_url`` whichever answers there; "none" never asks.
     - ``base_url``: address of the metadata service, if it is not the usual one.
     - ``timeout_s``: time limit of a request.
     - ``heed_rebalance``: treat Amazon's rebalance recommendations, which announce a higher risk, as
@@ -77,6 +106,8 @@ class PreemptionWatch:
                 "PreemptionWatch(provider=...) must be 'auto', 'none' or one of "
                 f"{', '.join(PROVIDERS)}, got {provider!r}"
             )
+        if provider == "auto" and not base_url:
+            provider = detect_provider()
         self._url = (base_url or METADATA_URL).rstrip("/")
         if urlsplit(self._url).scheme not in {"http", "https"} or not urlsplit(self._url).netloc:
             raise ValueError(

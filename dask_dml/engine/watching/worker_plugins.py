@@ -268,7 +268,8 @@ class WorkerHelper(WorkerPlugin):
         if self._has_own_process:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._tell_client)
         watch = PreemptionWatch(
-            dask.config.get("dml.preemption.provider", "auto"),
+            # Dask reads the word "none" in an environment variable as None.
+            dask.config.get("dml.preemption.provider", "auto") or "none",
             dask.config.get("dml.preemption.url", None),
             heed_rebalance=bool(dask.config.get("dml.preemption.heed-rebalance", False)),
         )

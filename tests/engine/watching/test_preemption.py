@@ -9,6 +9,7 @@ from threading import Thread
 import pytest
 from support.metadata import StandInMetadata
 
+from dask_dml.engine.watching import preemption
 from dask_dml.engine.watching.preemption import PROVIDERS, PreemptionWatch
 
 DEADLINE_S = 1_790_000_000.0
@@ -196,6 +197,35 @@ def test_proxies_of_the_environment_are_passed_by(monkeypatch, closed_url):
     with StandInMetadata("aws") as metadata:
         metadata.announce(DEADLINE_S)
         assert Watch("aws", metadata.url, timeout_s=5.0).poll() is not None
+
+
+@pytest.mark.parametrize(
+    ("dmi", "variables", "provider"),
+    [
+        ({}, {}, None),
+        ({"sys_vendor": "LENOVO"}, {"AWS_REGION": "eu-west-1", "AWS_ACCESS_KEY_ID": "a"}, None),
+        ({"sys_vendor": "Google", "product_name": "Eve"}, {}, None),  # a Chromebook
+        ({"sys_vendor": "Microsoft Corporation", "product_name": "Virtual Machine"}, {}, None),
+        ({}, {"AWS_EXECUTION_ENV": "AWS_Lambda_python3.12"}, None),
+        ({"sys_vendor": "Amazon EC2"}, {}, "aws"),
+        ({"sys_vendor": "Xen", "bios_version": "4.11.amazon"}, {}, "aws"),
+        ({}, {"AWS_EXECUTION_ENV": "AWS_ECS_EC2"}, "aws"),
+        ({"product_name": "Google Compute Engine"}, {}, "google"),
+        ({"chassis_asset_tag": "7783-7084-3265-9085-8269-3286-77"}, {}, "azure"),
+        ({}, {"AZ_BATCH_NODE_ID": "tvm-1"}, "azure"),
+    ],
+)
+def test_by_default_only_cloud_machines_ask(dmi, variables, provider, tmp_path, monkeypatch):
+    for field, text in dmi.items():
+        (tmp_path / field).write_text(f"{text}\n")
+    monkeypatch.setattr(preemption, "DMI_FOLDER", tmp_path)
+    monkeypatch.setattr("os.environ", variables)
+    with StandInMetadata(provider or "aws") as metadata:
+        monkeypatch.setattr(preemption, "METADATA_URL", metadata.url)
+        watch = Watch(timeout_s=5.0)
+        watch.poll()
+        assert watch.source == (provider or "")
+        assert bool(metadata.requests) == bool(provider)
 
 
 def test_none_never_asks():
