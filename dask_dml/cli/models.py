@@ -376,7 +376,7 @@ def _check_classes(X: Any, y: Any) -> None:
 
 
 def _parse_out(value: str) -> Path:
-    if Path(value).suffix not in WRITERS:
+    if Path(value).suffix.lower() not in WRITERS:
         raise click.BadParameter(f"{value} must end in {', '.join(WRITERS)}")
     return Path(value)
 
@@ -430,7 +430,7 @@ def predict_command(
     columns["prediction"] = fitted.predict(rows)
     if proba:
         columns["proba"] = fitted.predict_proba(rows)
-    if out.suffix == ".npy":
+    if out.suffix.lower() == ".npy":
         only = "proba" if proba else "prediction"
         columns = {only: columns[only]}
     labels = [f"proba_{label}" for label in fitted.classes_] if proba else []

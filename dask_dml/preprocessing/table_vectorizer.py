@@ -349,7 +349,7 @@ def _warn_of_losses(choices: Sequence[Choice]) -> None:
     """Say once what the fit leaves out, and what it cannot read."""
     lost = {each.column: f"left out, {each.reason}" for each in choices if not each.encoder}
     lost |= {
-        each.column: f"{each.unread}; give {each.encoder.expected}"
+        each.column: each.unread + (each.encoder.expected and f"; give {each.encoder.expected}")
         for each in choices
         if each.encoder and each.unread
     }

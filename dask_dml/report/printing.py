@@ -89,7 +89,7 @@ def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
         return frame
 
     with written_beside(path) as draft:
-        WRITERS[path.suffix](draft, map(count, frames))
+        WRITERS[path.suffix.lower()](draft, map(count, frames))
     return sum(lengths)
 
 

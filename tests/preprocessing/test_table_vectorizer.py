@@ -560,3 +560,12 @@ def test_hashed_words_take_a_table_without_rows():
     table = pd.DataFrame({"note": [f"parcel number {i} came late" for i in range(300)]})
     fitted = TableVectorizer(text="hash").fit(table)
     assert fitted.transform(table.head(0)).shape == (0, fitted.transform(table).shape[1])
+
+
+@pytest.mark.parametrize("n_stock", [60, 140])
+def test_free_text_among_stock_phrases_is_hashed_or_named_by_a_warning(n_stock):
+    notes = ["none"] * n_stock + [f"pump {i} is broken" for i in range(200 - n_stock)]
+    table = pd.DataFrame({"note": notes})
+    with pytest.warns(UserWarning, match=f"'note': {200 - n_stock} of 200 rows have free text"):
+        TableVectorizer().fit(table)
+    assert TableVectorizer(text="hash").fit(table).describe().loc["note", "became"] == "words"

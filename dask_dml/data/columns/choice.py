@@ -37,6 +37,8 @@ _RANGES, _PERIODS, _RANGE_ROWS = 10, 32, 10
 _MARKED_COLUMNS = 100
 # A column is left out if levels with a code of their own have less than this share of its rows.
 _COVERED = 0.05
+# A column with categories also has free text if that is in this share of its rows.
+_FREE_TEXT = 0.2
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,7 @@ class Rules:
 class Choice:
     """The encoder of a column, or None if it is left out, and the reason in words.
 
-    ``unread`` says which values of the fit count as missing since they cannot be read.
+    ``unread`` says which values of the fit are not used, such as those that cannot be read.
     """
 
     column: str
@@ -327,8 +329,13 @@ def _choose_levels(name: str, column: ColumnSummary, n_rows: int, rules: Rules) 
         if n >= rules.min_frequency and each not in (OTHER, MISSING)
     ]
     n_other = n_known - sum(levels[each] for each in kept)
-    has_words = column.n_words >= _WORDS * levels.total()
-    if has_words and rules.text == "hash" and 2 * n_other > n_known:
+    # Stock phrases such as "none" are short, and say nothing about the other values.
+    n_rare = n_other - column.n_uncounted
+    n_rare_words = column.n_words - sum(levels[each] * len(each.split()) for each in kept)
+    has_words = n_rare_words >= _WORDS * max(n_rare, 1)
+    are_distinct = len(levels) - len(kept) >= 0.8 * n_rare
+    has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT * n_known
+    if rules.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
         return Choice(name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words")
     if n_known - n_other < _COVERED * n_known:
         id_reason = f"an id: nearly every row has its own value, such as {ordered[0][0]!r}"
@@ -338,4 +345,6 @@ def _choose_levels(name: str, column: ColumnSummary, n_rows: int, rules: Rules) 
     reason = f"{len(kept):,} levels"
     if n_other:
         reason += f"; {len(levels) - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
-    return Choice(name, encoder, _reason(reason, {"missing": n_missing}))
+    unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
+    unread = f"{unread}; text='hash' makes features of them" if has_free_text else ""
+    return Choice(name, encoder, _reason(reason, {"missing": n_missing}), unread)

@@ -81,7 +81,7 @@ class CsvPart:
 
 def read_head(file: File, options: CsvOptions) -> CsvPart:
     """Find encoding, separator and names of a file, whose rows then are one part."""
-    if file.path.endswith(".zip"):
+    if file.path.lower().endswith(".zip"):
         _check_archive(file)
     with file.open("infer") as stream:
         content = stream.read(_HEAD_BYTES)
@@ -95,7 +95,7 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
             encoding = _OLDER_ENCODING
             text = content.decode(encoding)
     is_wide = encoding.startswith(("utf-16", "utf-32"))
-    is_seekable = not (is_wide or file.path.endswith(COMPRESSIONS)) and b"\n" in content
+    is_seekable = not (is_wide or file.path.lower().endswith(COMPRESSIONS)) and b"\n" in content
     head = content if is_seekable else _plain_lines(text)
     start = len(head) - len(head.lstrip(codecs.BOM_UTF8 + b"\r\n"))
     text = text.lstrip("\ufeff\r\n")

@@ -24,7 +24,9 @@ import pandas as pd
 
 from dask_dml.data.columns import text as texts
 from dask_dml.data.columns.text import BOOLEANS, ISO, MISSING_MARKS, NumberForm, TextSummary
+from dask_dml.data.ingest.columns import NEARLY_ALL
 from dask_dml.data.storage.places import options_of, refusals_explained
+from dask_dml.data.warning import warn_of_data
 from dask_dml.errors import IngestError
 
 Format = Literal["csv", "parquet", "svmlight"]
@@ -43,10 +45,19 @@ _PASS_FORMAT = "pass format='csv', format='parquet' or format='svmlight'"
 # Hive, Spark and pandas give this name to the folder of rows whose value is missing.
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
+# Files of a folder that may hold rows, though their suffix is not one of `SUFFIXES`.
+_MAY_HOLD_ROWS = re.compile(
+    r"(?!readme|licen[cs]e|notes?\b)"
+    r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
+    r"|.*\.(csv|tsv|parquet)\b.*)",
+    re.IGNORECASE,
+)
 # Integers of so many digits are exact as floats, and as 64-bit integers.
 _FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
 # Text is doubtful if this share of its values are numbers or times.
 _MOSTLY = 0.5
+# Such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
+_RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 
 
@@ -121,8 +132,8 @@ def find_files(
 
 
 def plain_suffix(path: str) -> str:
-    """Return the suffix of a file, without that of a compression behind it."""
-    name = PurePosixPath(path)
+    """Return the suffix of a file in lower case, without that of a compression behind it."""
+    name = PurePosixPath(path.lower())
     while name.suffix in COMPRESSIONS:
         name = name.with_suffix("")
     return name.suffix
@@ -158,16 +169,7 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
         paths = sorted(p for p in filesystem.glob(path) if filesystem.isfile(p))
         root = next(p for p in root.parents if not any(c in str(p) for c in "*?["))
     elif filesystem.isdir(path):
-        found = sorted(filesystem.find(path))
-        # Spark, Hadoop and macOS put files of their own with such names beside the data.
-        found = [p for p in found if not PurePosixPath(p).name.startswith((".", "_"))]
-        known = (*SUFFIXES, *COMPRESSIONS)
-        paths = found if given else [p for p in found if p.endswith(known)]
-        if found and not paths:
-            raise IngestError(
-                f"the names of the files in {url}, such as {PurePosixPath(found[0]).name}, do not "
-                f"tell their format: {_PASS_FORMAT}"
-            )
+        paths = _select_tables(url, sorted(filesystem.find(path)), given)
     else:
         paths = []
         with suppress(FileNotFoundError):
@@ -177,6 +179,31 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
     if not paths:
         raise IngestError(f"no file matches {url}")
     return [File(filesystem, p, f"{prefix}{p}", _folders(p, root)) for p in paths]
+
+
+def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
+    """Select the files of a folder that are read, and warn of others that may hold rows."""
+    names = {path: PurePosixPath(path).name for path in paths}
+    # Spark, Hadoop and macOS put files of their own with such names beside the data.
+    visible = [path for path in paths if not names[path].startswith((".", "_"))]
+    known = (*SUFFIXES, *COMPRESSIONS)
+    selected = [path for path in visible if given or path.lower().endswith(known)]
+    if visible and not selected:
+        raise IngestError(
+            f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
+            f"format: {_PASS_FORMAT}"
+        )
+    skipped = [names[p] for p in {*visible} - {*selected} if _MAY_HOLD_ROWS.fullmatch(names[p])]
+    skipped += [
+        name for name in names.values() if name[0] == "_" and plain_suffix(name) in SUFFIXES
+    ]
+    if selected and skipped:
+        warn_of_data(
+            f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of tables "
+            "end in .csv, .tsv or .parquet and do not begin with an underscore: rename these "
+            "files, or select the others with a pattern such as *.csv"
+        )
+    return selected
 
 
 def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
@@ -351,9 +378,14 @@ def _explain_text(summary: TextSummary) -> str:
     if is_other_form[odd[0]]:
         return f"some {kind} are like {usual!r} and others like {first!r}: write them alike"
     n_odd = sum([*summary.known.values()][at] for at in odd)
+    remedy = f"pass na_values=[{first!r}] if that stands for a missing value"
+    if kind == "numbers" and _RANGE.match(first):
+        if n_odd > (1.0 - NEARLY_ALL) * summary.n_known:
+            return ""
+        remedy = "write them as numbers"
     return (
         f"{n_odd:,} of {summary.n_known:,} values are no {kind} like {usual!r}, such as {first!r}: "
-        f"pass na_values=[{first!r}] if that stands for a missing value"
+        f"{remedy}"
     )
 
 

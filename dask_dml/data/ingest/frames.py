@@ -61,7 +61,8 @@ def are_table_files(source: Any) -> bool:
     if any(c in path for c in "*?["):
         return True
     is_folder = filesystem.isdir(path) and not filesystem.exists(f"{path}/zarr.json")
-    return is_folder and any(p.endswith((*_TABLES, *COMPRESSIONS)) for p in filesystem.find(path))
+    known = (*_TABLES, *COMPRESSIONS)
+    return is_folder and any(p.lower().endswith(known) for p in filesystem.find(path))
 
 
 def read_frame(

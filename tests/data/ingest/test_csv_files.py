@@ -13,7 +13,7 @@ from zarr.storage import MemoryStore
 
 from dask_dml import ingest
 from dask_dml.data.ingest import csv_files
-from dask_dml.data.ingest.frames import read_frame
+from dask_dml.data.ingest.frames import are_table_files, read_frame
 from dask_dml.errors import IngestError
 
 NAN = np.nan
@@ -290,3 +290,29 @@ def test_the_months_of_a_year_have_one_schema(tmp_path):
     assert found["amount"].tolist() == [5, 5.5, 1234.5]
     assert found["is_new"].tolist() == [True, pd.NA, False]
     assert found["day"].dt.day.tolist()[:2] == [3, 14]
+
+
+@pytest.mark.parametrize("name", ["B.CSV", "B.Csv.GZ", "b.csv.ZIP", "B.PARQUET"])
+def test_suffixes_may_be_in_upper_case(tmp_path, name):
+    table = pd.DataFrame({"x": [1, 2, 3]})
+    write = table.to_parquet if name == "B.PARQUET" else table.to_csv
+    for each in (name, f"a{name.lower()}"):
+        write(tmp_path / each, index=False)
+    assert read_frame(tmp_path)["x"].compute().tolist() == [1, 2, 3] * 2
+    assert are_table_files(tmp_path / name)
+
+
+@pytest.mark.parametrize("name", ["march.txt", "march.xlsx", "march.csv.1", "_march.csv", "part-3"])
+def test_a_warning_names_files_of_a_folder_that_may_hold_rows_and_are_not_read(tmp_path, name):
+    for each in ("april.csv", name, "README.txt", "_SUCCESS", ".april.csv.crc", "plot.png"):
+        (tmp_path / each).write_text("x,y\n1,2\n")
+    with pytest.warns(UserWarning, match=f"not read: {name}. The"):
+        assert len(read_frame(tmp_path)) == 1
+
+
+def test_ranges_among_numbers_are_not_taken_for_missing_values(tmp_path):
+    (tmp_path / "a.csv").write_text("x\n" + "1\n1\n2-10\n" * 20)
+    assert read_frame(tmp_path / "a.csv")["x"].dtype == "string"
+    (tmp_path / "a.csv").write_text("x\n" + "1\n" * 50 + "100+\n")
+    with pytest.warns(UserWarning, match="write them as numbers"):
+        read_frame(tmp_path / "a.csv")
