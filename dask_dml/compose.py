@@ -2,36 +2,67 @@
 
 from __future__ import annotations
 
-from copy import copy
-from typing import Any
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 import sklearn.compose
 from numpy.typing import NDArray
 from scipy.sparse import issparse
+from sklearn.base import clone
 from sklearn.pipeline import Pipeline
+from sklearn.preprocessing import FunctionTransformer
+from sklearn.utils.validation import validate_data
 
+from dask_dml.containers import in_container, names_out
+from dask_dml.data.columns.branches import (
+    Features,
+    has_other_values,
+    join_features,
+    stack_codes,
+    stack_frames,
+)
 from dask_dml.data.columns.encoders import NamedBlock
-from dask_dml.data.columns.summaries import StandIn, learn
-from dask_dml.data.ingest.rows import FrameEncoding, is_dask_frame, read_local_features
+from dask_dml.data.columns.stand_ins import StandIn, make_summariser
+from dask_dml.data.columns.summaries import sum_partitions
+from dask_dml.data.ingest.columns import float_type
+from dask_dml.data.ingest.rows import (
+    FrameEncoding,
+    as_frame,
+    has_partitions,
+    is_dask_frame,
+    is_frame,
+    map_partitions,
+    unchanged,
+)
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.matrix.categorical import CategoricalBlock
-from dask_dml.preprocessing.transformers import LazyTransformer
+from dask_dml.matrix.sampling import choose_rows, rank_rows
+from dask_dml.preprocessing.transformers import LazyTransformer, open_table
 from dask_dml.stages import followed
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
+
+# The most rows and values from which the density of sparse features is estimated.
+_SAMPLE_ROWS, _SAMPLE_VALUES = 1000, 2**18
 
 
 class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     """Give columns to different transformers, like scikit-learn's class of this name.
 
-    Parameters and attributes are those of `sklearn.compose.ColumnTransformer`. Dask arrays and
-    DataFrames, files and datasets are read once for all transformers, which have to be those of
-    this package, alone or in pipelines. Only columns that are used are read.
+    Parameters and attributes are those of `sklearn.compose.ColumnTransformer`. For dask arrays and
+    DataFrames, files and datasets, the transformers have to be those of this package, alone or in
+    pipelines. Only columns that are used are read. Scalers, encoders, imputers, text vectorizers
+    and `TableVectorizer` learn in one shared pass; models such as `PCA` make passes of their own,
+    and so do later steps of a pipeline that cannot learn from the summary of the first. The
+    density that ``sparse_threshold`` refers to is that of up to 1,000 random rows.
 
-    If a transformer makes categories, such as `dask_dml.preprocessing.OneHotEncoder`, the result
-    has numbers and codes. Numbers then come before categories, also in `get_feature_names_out`.
+    If a transformer makes categories, such as `dask_dml.preprocessing.OneHotEncoder`, and none
+    makes a sparse matrix, the result has numbers and codes. Numbers then come before categories,
+    also in `get_feature_names_out`.
 
     Examples
     --------
@@ -55,44 +86,133 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return names if self._order is None else names[self._order]
 
     @property
+    def _names_out(self) -> pd.Index[Any]:
+        try:
+            return names_out(self)
+        except AttributeError:  # a transformer such as `HashingVectorizer` has no names
+            features = self.output_indices_.values()
+            ends = (each.stop if isinstance(each, slice) else each.max() + 1 for each in features)
+            return pd.RangeIndex(max(ends))
+
+    @property
     def _needs_target(self) -> bool:  # type: ignore[override]
-        return any(step._needs_target for step in _learners("", self))
+        return any(_needs_target(each) for _, each in self._named_branches())
 
-    def _cross_fitted(self, X: StandIn) -> LazyTransformer:
-        made, columns = copy(self), self._transformer_to_input_indices
-        made.transformers_ = [
-            (name, _cross_fitted(each, X.iloc[:, columns[name]]), given)
-            for name, each, given in self.transformers_
+    @property
+    def _needs_counts(self) -> bool:  # type: ignore[override]
+        steps = (step for _, each in self._named_branches() for step in _steps(each))
+        return any(getattr(step, "_needs_counts", False) for step in steps)
+
+    def _named_branches(self) -> list[tuple[str, Any]]:
+        return [
+            *((name, each) for name, each, _ in self.transformers),
+            ("remainder", self.remainder),
         ]
-        return made
 
-    def _learn(self, table: FrameEncoding, y: Any = None) -> FrameEncoding:
+    def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
+        """Check the transformers and choose their columns, as scikit-learn's fit does."""
+        self._validate_params()
         self._validate_transformers()
-        source = table.source
-        super()._validate_column_callables(source)
-        branches = {name: transformer for name, transformer, _ in self.transformers}
-        columns = self._transformer_to_input_indices
-        rest = {*range(source.shape[1])}.difference(*columns.values())
-        branches["remainder"], columns = self.remainder, columns | {"remainder": sorted(rest)}
-        used: set[int] = set()
-        counted: set[int] = set()
-        for name, transformer in branches.items():
-            if transformer == "drop":
-                continue
-            used.update(columns[name])
-            if any(step._needs_counts for step in _learners(name, transformer)):
-                counted.update(columns[name])
-            first = _steps(transformer)[0]
-            if table.is_raw and isinstance(first, LazyTransformer):
-                first._check_types(source.iloc[:, columns[name]])
-        known = table.stand_in
-        if isinstance(known, StandIn) and not known.own_is_counted.iloc[[*counted]].all():
-            known = None
-        if known is None or self._needs_target:
+        for name, transformer in self._named_branches():
+            if foreign := next(_foreign_steps(transformer), None):
+                raise IncompatibleError(
+                    f"{type(foreign).__name__}, in the branch {name!r}, cannot learn dask data "
+                    "within a ColumnTransformer: use a transformer of dask_dml, such as "
+                    "dask_dml.preprocessing.BlockTransformer for a function of your own"
+                )
+        validate_data(self, table.source, skip_check_array=True)
+        self._validate_column_callables(table.source)
+        self._validate_remainder(table.source)
+        branches = []
+        for branch in self._branches(table, fitted=False):
+            if isinstance(branch.transformer, str):
+                passing = FunctionTransformer(
+                    accept_sparse=True, check_inverse=False, feature_names_out="one-to-one"
+                )
+                transformer = passing.fit(branch.table.source)
+            else:
+                transformer = clone(branch.transformer)
+            branches.append(branch._replace(transformer=transformer))
+        return branches
+
+    def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
+        """Return the branches that make features, each with its columns of a table."""
+        frame, names = table.frame, table.columns
+        if not table.is_raw:
+            frame = frame.map_partitions(
+                as_frame, table.form, names, meta=table.source, enforce_metadata=False
+            )
+        if fitted:
+            frame = self._select(frame)
+            names = pd.Index(getattr(self, "feature_names_in_", names))
+        chosen = [*self._iter(fitted, False, skip_drop=True, skip_empty_columns=True)]
+        if not chosen:
+            raise DataError(
+                "ColumnTransformer would drop all columns of X: give a transformer some columns, "
+                "or use remainder='passthrough'"
+            )
+        indices = self._transformer_to_input_indices
+        frame = frame[[*names[sorted({j for name, *_ in chosen for j in indices[name]})]]]
+        branches = []
+        for name, transformer, given, weight in chosen:
+            columns, known = names[indices[name]], None
+            if isinstance(table.stand_in, StandIn) and not fitted:
+                known = table.stand_in.iloc[:, indices[name]]
+                known.targets = {}  # their groups of rows were made of other columns
+            # Dask would read the source once for each branch if it saw these selections.
+            own = map_partitions(partial(_take, columns), frame, table.lengths)
+            dtype = float_type(own.dtypes)
+            rows = FrameEncoding(own, unchanged, columns, dtype, np.nan, table.lengths, known)
+            branches.append(_Branch(name, transformer, rows, np.isscalar(given), weight, frame))
+        return branches
+
+    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        return _shared_summariser(self._open_branches(table))
+
+    def _with_summary(self, table: FrameEncoding, summary: Any, later: Sequence[Any] = ()) -> Any:
+        return replace(table, lengths=summary.lengths, stand_in=summary)
+
+    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
+        self._fit_transform_table(table, y)
+        return table
+
+    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        branches, y = self._open_branches(table), self._find_target(table, y)
+        summary = table.stand_in if isinstance(table.stand_in, _Summary) else None
+        if summary is None and (summarise := _shared_summariser(branches)):
             with followed(self) as call:
                 call.begin("learning the columns")
-                return learn(table, used, counted, self._find_target(table, y))
-        return super()._learn(table)
+                summary = sum_partitions(summarise, branches[0].shared, y)
+            table = replace(table, lengths=summary.lengths)
+            branches = self._open_branches(table)
+        summaries = {} if summary is None else summary.branches
+        features = [branch.fit_transform(summaries.get(branch.name), y) for branch in branches]
+        metas = [each.meta for each in features]
+        self._update_fitted_transformers([branch.transformer for branch in branches])
+        self._record_output_indices(metas)
+        if any(map(issparse, metas)):
+            summary = summary or sum_partitions(partial(_summarise, {}), branches[0].shared)
+            table = replace(table, lengths=summary.lengths)
+            blocks = [
+                branch.transform_rows(summary.sample) if issparse(meta) else meta
+                for branch, meta in zip(branches, metas, strict=True)
+            ]
+            self._choose_sparsity(blocks)
+        return self._join(features, table)
+
+    def _transform_table(self, before: FrameEncoding) -> Any:
+        branches = self._branches(before, fitted=True)
+        positions = np.arange(len(self._names_out))
+        features = [
+            each.transform(len(positions[self.output_indices_[each.name]])) for each in branches
+        ]
+        return self._join(features, before)
+
+    def _join(self, features: Sequence[Features], table: FrameEncoding) -> Any:
+        layout = "sparse" if self.sparse_output_ else "dense"
+        if self._order is not None and _have_codes([each.meta for each in features]):
+            layout = "codes"
+        return join_features(features, table, self._names_out, layout)
 
     def _select(self, frame: Any) -> Any:
         """Select the columns that are used, in any order."""
@@ -109,14 +229,17 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             raise DataError(f"columns are missing: X lacks {', '.join(map(repr, absent))}")
         return frame[[name for name in frame.columns if name in used]]
 
-    def _validate_column_callables(self, X: Any) -> None:
-        if isinstance(X, StandIn) and X.source is not None:
-            X = X.source[list(X.columns)]  # selectors look at the types
-        super()._validate_column_callables(X)
+    def _choose_sparsity(self, Xs: Sequence[Any]) -> None:
+        """Apply ``sparse_threshold`` as scikit-learn does, to which one-hot features are sparse."""
+        self.sparse_output_ = False
+        if any(map(issparse, Xs)):
+            density = sum(map(_values_per_row, Xs)) / sum(X.shape[1] for X in Xs)
+            self.sparse_output_ = bool(density < self.sparse_threshold)
 
     def _record_output_indices(self, Xs: Any) -> None:
         """Note where the features of each transformer are, with numbers before categories."""
         super()._record_output_indices(Xs)
+        self._choose_sparsity(Xs)
         self._order = None
         if not _have_codes(Xs):
             return
@@ -129,104 +252,196 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self.output_indices_[name] = slice(start, stop) if stop - start == len(at) else at
 
     def _hstack(self, Xs: Any, *, n_samples: int) -> Any:
-        if not _have_codes(Xs):
-            Xs = [X.to_csr() if isinstance(X, CategoricalBlock) else X for X in Xs]
-            return super()._hstack(Xs, n_samples=n_samples)
-        blocks = [X if isinstance(X, CategoricalBlock) else _numbers_block(X) for X in Xs]
-        return NamedBlock(
-            np.hstack([block.numbers for block in blocks]),
-            np.hstack([block.codes for block in blocks]),
-            tuple(size for block in blocks for size in block.sizes),
-            pd.Index(self.get_feature_names_out(), dtype=object),
-        )
-
-    @property
-    def _sources(self) -> list[int] | None:
-        found: list[int] = []
-        for name, transformer, _ in self.transformers_:
-            columns = self._transformer_to_input_indices[name]
-            if isinstance(transformer, str) or not columns:
-                continue
-            for step in _steps(transformer):
-                if isinstance(step, LazyTransformer):
-                    if step._sources is None:
-                        return None
-                    columns = [columns[j] for j in step._sources]
-            found += columns
-        return found
+        if _have_codes(Xs):
+            block = stack_codes(Xs)
+            return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
+        frames = [*filter(is_frame, Xs)]
+        if not self.sparse_output_ and any(map(has_other_values, frames)):
+            return stack_frames(Xs, frames[0].index, self._names_out)
+        Xs = [X.to_csr() if isinstance(X, CategoricalBlock) else X for X in Xs]
+        return super()._hstack(Xs, n_samples=n_samples)
 
     def _state(self) -> dict[str, Any]:
         """Return the state, with the columns that selectors have found in place of these."""
         state = super()._state()
         if "transformers_" in state:
             state["transformers"] = [
-                (name, given if isinstance(given, str) else fitted, columns)
+                (name, fitted if _is_nested(given) else given, columns)
                 for (_, given, _), (name, fitted, columns) in zip(
                     self.transformers, self.transformers_, strict=False
                 )
             ]
         return state
 
-    def _transform_none(self, dtype: Any) -> Any:
-        features = np.arange(len(self.get_feature_names_out()))
-        found = []
-        for name, transformer, _ in self.transformers_:
-            if isinstance(transformer, str) or not self._transformer_to_input_indices[name]:
-                continue
-            none = np.empty((0, len(features[self.output_indices_[name]])), dtype)
-            for step in _steps(transformer):
-                if isinstance(step, LazyTransformer):
-                    none = step._transform_none(none.dtype)
-            weight = (self.transformer_weights or {}).get(name)
-            found.append(none if weight is None else none * weight)
-        return self._hstack(found, n_samples=0)
+
+class _Branch(NamedTuple):
+    """A transformer with its columns, which are some of those in the ``shared`` dask DataFrame."""
+
+    name: str
+    transformer: Any
+    table: FrameEncoding
+    is_scalar: bool  # the transformer takes a Series
+    weight: float | None
+    shared: Any
+
+    def summariser(self) -> Any:
+        """Return the function that summarises partitions for the first step, if it needs one."""
+        first, *later = _steps(self.transformer) or [None]
+        if self.is_scalar and isinstance(first, LazyTransformer):
+            open_table(self._input)  # refuses a Series
+        return first._summariser(self.table, later) if hasattr(first, "_summariser") else None
+
+    @property
+    def keeps_stand_in(self) -> bool:
+        """Whether later steps may learn from a summary that the first step does not need."""
+        first, *_ = _steps(self.transformer) or [None]
+        is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
+        is_known = self.table.stand_in is not None or isinstance(first, ColumnTransformer)
+        return is_passed_on and not (is_known or has_other_values(self.table.source))
+
+    def fit_transform(self, summary: Any, y: Any) -> Features:
+        """Fit the steps in turn, the first one to a ``summary`` of its columns if there is one."""
+        steps, table = _steps(self.transformer), self.table
+        if summary is not None and hasattr(steps[0], "_with_summary"):
+            table = steps[0]._with_summary(table, summary, steps[1:])
+        elif summary is not None:
+            table = replace(table, stand_in=StandIn.of_summary(summary, table.source, False))
+        if _passes_through(self.transformer):
+            return Features(table.frame, unchanged, table.source, table.stand_in).weighted(
+                self.weight
+            )
+        is_opened = summary is not None or isinstance(steps[0], LazyTransformer)
+        X: Any = table if is_opened else self._input
+        for step in steps:
+            X = step.fit_transform(X, y)
+            if isinstance(step, LazyTransformer):  # in memory, too, the next step gets a frame
+                X = in_container(X, table.frame, step)
+        return self._features(X, X.shape[1])
+
+    def transform(self, n_features: int) -> Features:
+        """Apply the fitted transformer lazily."""
+        if _passes_through(self.transformer):
+            return Features(self.table.frame, unchanged, self.table.source).weighted(self.weight)
+        is_lazy = next(_foreign_steps(self.transformer), None) is None
+        return self._features(
+            self.transformer.transform(self._input) if is_lazy else None, n_features
+        )
+
+    def transform_rows(self, rows: pd.DataFrame) -> Any:
+        """Apply the fitted transformer to rows in memory."""
+        return _transform_part(self.transformer, self.is_scalar, None, rows[self.table.columns])
+
+    @property
+    def _input(self) -> Any:
+        frame = self.table.frame
+        return frame[frame.columns[0]] if self.is_scalar else frame
+
+    def _features(self, result: Any, n_features: int) -> Features:
+        if has_partitions(result):
+            is_sparse = getattr(_steps(self.transformer)[-1], "sparse_output", False) is True
+            return Features.of_result(result, is_sparse).weighted(self.weight)
+        # The transformer knows nothing of partitions, so it gets one after the other.
+        meta = np.empty((0, n_features))
+        form = partial(_transform_part, self.transformer, self.is_scalar, meta)
+        return Features(self.table.frame, form, meta).weighted(self.weight)
+
+
+def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
+    return part[columns]
+
+
+def _transform_part(transformer: Any, is_scalar: bool, meta: Any, part: pd.DataFrame) -> Any:
+    return transformer.transform(part.iloc[:, 0] if is_scalar else part) if len(part) else meta
+
+
+@dataclass(frozen=True)
+class _Summary:
+    """Summaries of some partitions for the branches, and a random sample of their rows."""
+
+    lengths: tuple[int, ...]
+    branches: dict[str, Any]
+    ranks: NDArray[np.uint64]
+    sample: pd.DataFrame
+
+    def __add__(self, other: _Summary) -> _Summary:
+        ranks = np.concatenate([self.ranks, other.ranks])
+        rows = _draw_rows(ranks, self.sample.shape[1])
+        return _Summary(
+            self.lengths + other.lengths,
+            {name: own + other.branches[name] for name, own in self.branches.items()},
+            ranks[rows],
+            pd.concat([self.sample, other.sample]).iloc[rows],
+        )
+
+
+def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
+    return choose_rows(ranks, min(_SAMPLE_ROWS, _SAMPLE_VALUES // n_columns + 1))
+
+
+def _shared_summariser(branches: Sequence[_Branch]) -> Any:
+    """Return the function that summarises a partition for all branches, if any needs that."""
+    needed = [branch.summariser() for branch in branches]
+    if not any(needed):
+        return None
+    tasks = {}
+    for branch, summarise in zip(branches, needed, strict=True):
+        if summarise is not None:
+            tasks[branch.name] = summarise, branch.table.columns, _needs_target(branch.transformer)
+        elif branch.keeps_stand_in:
+            tasks[branch.name] = make_summariser(branch.table, False), branch.table.columns, False
+    return partial(_summarise, tasks)
+
+
+def _summarise(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _Summary:
+    summaries = {
+        name: summarise(part[columns], number, y=y if needs_target else None)
+        for name, (summarise, columns, needs_target) in tasks.items()
+    }
+    ranks = rank_rows(np.arange(len(part)), seed=number)
+    rows = _draw_rows(ranks, part.shape[1])
+    return _Summary((len(part),), summaries, ranks[rows], part.iloc[rows].reset_index(drop=True))
 
 
 def _steps(transformer: Any) -> list[Any]:
     """Return the steps of a pipeline, with those of pipelines in it, or the transformer."""
-    if not isinstance(transformer, Pipeline):
-        return [transformer]
-    return [step for _, each in transformer.steps for step in _steps(each)]
+    if isinstance(transformer, Pipeline):
+        return [step for _, each in transformer.steps for step in _steps(each)]
+    return [] if transformer is None or isinstance(transformer, str) else [transformer]
 
 
-def _cross_fitted(transformer: Any, X: Any) -> Any:
-    """Return a fitted transformer, or a pipeline, for the rows of the fit; X stands in for them."""
-    if not isinstance(transformer, Pipeline):
-        is_lazy = isinstance(transformer, LazyTransformer)
-        return transformer._cross_fitted(X) if is_lazy else transformer
-    steps = []
-    for name, step in transformer.steps:
-        steps.append((name, _cross_fitted(step, X)))
-        X = step.transform(X) if hasattr(step, "transform") else X
-    return Pipeline(steps)
+def _passes_through(transformer: Any) -> bool:
+    return all(type(step) is FunctionTransformer and not step.func for step in _steps(transformer))
 
 
-def _learners(name: str, transformer: Any) -> list[LazyTransformer]:
-    """Return the transformers of a branch; refuse those that do not know stand-ins."""
-    found = []
+def _is_nested(transformer: Any) -> bool:
+    return any(isinstance(step, sklearn.compose.ColumnTransformer) for step in _steps(transformer))
+
+
+def _needs_target(transformer: Any) -> bool:
+    return any(getattr(step, "_needs_target", False) for step in _steps(transformer))
+
+
+def _foreign_steps(transformer: Any) -> Iterator[Any]:
+    """Yield the steps of other libraries, which would compute all rows at once."""
     for step in _steps(transformer):
         if isinstance(step, ColumnTransformer):
-            for each in [*(each for _, each, _ in step.transformers), step.remainder]:
-                found += _learners(name, each)
-        elif isinstance(step, LazyTransformer):
-            found.append(step)
-        elif not (step is None or isinstance(step, str)):
-            raise IncompatibleError(
-                f"{type(step).__name__}, in the branch {name!r}, cannot learn dask data within a "
-                "ColumnTransformer: use scalers and encoders of dask_dml.preprocessing, and "
-                "SimpleImputer of dask_dml.impute"
-            )
-    return found
+            for _, each in step._named_branches():
+                yield from _foreign_steps(each)
+        elif not any(base.__module__.startswith("dask_dml.") for base in type(step).__mro__):
+            yield step
 
 
 def _have_codes(Xs: Any) -> bool:
     """Whether some blocks have codes, and no other transformer made a sparse matrix."""
-    return any(isinstance(X, CategoricalBlock) for X in Xs) and not any(map(issparse, Xs))
+    has_codes = any(isinstance(X, CategoricalBlock) and X.sizes for X in Xs)
+    return has_codes and not any(map(issparse, Xs))
 
 
-def _numbers_block(X: Any) -> CategoricalBlock:
-    numbers = np.asarray(read_local_features(X))
-    return CategoricalBlock(numbers, np.empty((len(numbers), 0), np.int32), ())
+def _values_per_row(X: Any) -> float:
+    """Return the mean number of values that a sparse matrix would store for a row."""
+    if isinstance(X, CategoricalBlock):
+        return float(X.numbers.shape[1] + len(X.sizes))
+    return float(X.nnz / max(X.shape[0], 1) if hasattr(X, "nnz") else X.shape[1])
 
 
 def make_column_transformer(*transformers: Any, **options: Any) -> ColumnTransformer:

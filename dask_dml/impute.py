@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import sklearn.impute
 
-from dask_dml.data.columns.summaries import StandIn
+from dask_dml.data.columns.stand_ins import StandIn
 from dask_dml.data.ingest.columns import check_numeric, float_type
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing.transformers import LazyTransformer, plain_text
@@ -49,6 +49,9 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         elif self.strategy == "most_frequent":
             for j in known:
                 self.statistics_[j] = X.totals(j).drop(np.nan, errors="ignore").idxmax()
+
+    def _is_affine(self, X: StandIn) -> bool:
+        return bool(pd.isna(self.missing_values))
 
     def _check_types(self, source: pd.DataFrame) -> None:
         if self.strategy in ("mean", "median"):

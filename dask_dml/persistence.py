@@ -121,18 +121,22 @@ def saved_form(model: Any) -> Saved:
             steps.append({"name": name, "attributes": saved.attributes})
         return Saved(arrays, {"kind": PIPELINE, "steps": steps})
     if not hasattr(model, "_saved"):
-        name, library = type(model).__name__, type(model).__module__.partition(".")[0]
-        modules = (f"dask_dml.{package}" for package in _PACKAGES)
-        ours = next((module for module in modules if name in import_module(module).__all__), None)
-        remedy = (
-            f"use {ours}.{name}"
-            if ours
-            else "save a pipeline that has only steps of dask_dml, such as the best_estimator_ of "
-            "a search, or use joblib.dump, which pickles"
-        )
-        raise IncompatibleError(f"{library}'s {name} cannot be saved without pickle: {remedy}")
+        raise _cannot_save(model)
     saved_model: Saved = model._saved()
     return saved_model
+
+
+def _cannot_save(model: Any) -> IncompatibleError:
+    name, library = type(model).__name__, type(model).__module__.partition(".")[0]
+    modules = (f"dask_dml.{package}" for package in _PACKAGES)
+    ours = next((module for module in modules if name in import_module(module).__all__), None)
+    remedy = (
+        f"use {ours}.{name}"
+        if ours and library != "dask_dml"
+        else "save a pipeline that has only steps of dask_dml, such as the best_estimator_ of "
+        "a search, or use joblib.dump, which pickles"
+    )
+    return IncompatibleError(f"{library}'s {name} cannot be saved without pickle: {remedy}")
 
 
 def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> Any:
@@ -194,7 +198,7 @@ def _restore(saved: Saved) -> Any:
     if kind not in (WHOLE, SLICE):
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
     if "state" in attributes:
-        return from_json({name: attributes[name] for name in ("estimator", "state")})
+        return from_json({name: attributes[name] for name in ("estimator", "state")}, arrays)
     # Only the slice of the target's owner has the parameters.
     parameters = attributes["parameters"] or {}
     estimator = _find_class(attributes["estimator"])
@@ -298,7 +302,8 @@ class SavedWhole:
 
     def _saved(self) -> Saved:
         check_is_fitted(self)
-        return Saved({}, {"kind": WHOLE} | as_json(type(self).__name__, self))
+        arrays: dict[str, NDArray[Any]] = {}
+        return Saved(arrays, {"kind": WHOLE} | as_json(type(self).__name__, self, arrays))
 
 
 class Storable(BaseEstimator):
@@ -439,13 +444,15 @@ class Storable(BaseEstimator):
 # -- JSON ---------------------------------------------------------------------------------------
 
 
-def as_json(name: str, value: Any) -> Any:
-    """Convert a parameter, a fitted transformer or a part of it to what JSON can hold."""
+def as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None = None) -> Any:
+    """Convert a parameter, a fitted transformer or a part of it to what JSON can hold.
+
+    The fitted arrays of models within a transformer are added to ``arrays``.
+    """
     if isinstance(value, np.generic):
         value = value.item()
     if isinstance(value, BaseEstimator):
-        state = value._state() if hasattr(value, "_state") else vars(value)
-        return {"estimator": type(value).__name__, "state": as_json(name, dict(state))}
+        return _estimator_as_json(name, value, arrays)
     if isinstance(value, np.ndarray):
         return {"array": as_json(name, value.tolist()), "dtype": value.dtype.str}
     if isinstance(value, np.dtype):
@@ -453,17 +460,17 @@ def as_json(name: str, value: Any) -> Any:
     if isinstance(value, type) and issubclass(value, np.generic):
         return {"type": np.dtype(value).str}
     if isinstance(value, dict):
-        return {"items": [[as_json(name, k), as_json(str(k), v)] for k, v in value.items()]}
+        return {"items": [[as_json(name, k), as_json(str(k), v, arrays)] for k, v in value.items()]}
     if (kind := type(value).__name__) in _OBJECTS:
         return {"made": [kind, *as_json(name, [*_OBJECTS[kind][1](value)])]}
     if isinstance(value, slice):
         return {"slice": [value.start, value.stop]}
     if isinstance(value, tuple):
-        return {"tuple": as_json(name, list(value))}
+        return {"tuple": as_json(name, list(value), arrays)}
     if isinstance(value, set | frozenset):
         return {"set": as_json(name, sorted(value))}
     if isinstance(value, list):
-        return [as_json(name, item) for item in value]
+        return [as_json(name, item, arrays) for item in value]
     if isinstance(value, float) and not np.isfinite(value):
         return {"float": str(value)}
     if value is None or isinstance(value, str | int | float | bool):
@@ -471,20 +478,48 @@ def as_json(name: str, value: Any) -> Any:
     raise TypeError(f"the parameter {name}={value!r} cannot be written to a store")
 
 
-def from_json(value: Any) -> Any:
+def _estimator_as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None) -> Any:
+    kind = type(value).__name__
+    try:
+        known = _find_class(kind)
+    except LookupError:
+        raise _cannot_save(value) from None
+    if issubclass(known, SavedWhole) or kind in _PARTS:
+        state = value._state() if hasattr(value, "_state") else vars(value)
+        return {"estimator": kind, "state": as_json(name, dict(state), arrays)}
+    if not hasattr(value, "_saved"):
+        raise _cannot_save(value)
+    if arrays is None or not hasattr(value, "n_features_in_"):  # only its parameters matter
+        if isinstance(value, Storable):
+            return {"estimator": kind, "parameters": value._plain_params()}
+        parameters = {k: as_json(k, v) for k, v in value.get_params(deep=False).items()}
+        return {"estimator": kind, "parameters": parameters}
+    saved = value._saved()
+    keys = {key: f"{len(arrays)}-{key}" for key in saved.arrays}
+    arrays |= {keys[key]: values for key, values in saved.arrays.items()}
+    return {"model": saved.attributes, "arrays": keys}
+
+
+def from_json(value: Any, arrays: Mapping[str, NDArray[Any]] | None = None) -> Any:
     """Convert back from `as_json`."""
     if isinstance(value, list):
-        return [from_json(item) for item in value]
+        return [from_json(item, arrays) for item in value]
     if not isinstance(value, dict):
         return value
+    if "model" in value:
+        own = {key: (arrays or {})[stored] for key, stored in value["arrays"].items()}
+        return _restore(Saved(own, value["model"]))
+    if "parameters" in value:
+        parameters = {key: from_json(item) for key, item in value["parameters"].items()}
+        return _find_class(value["estimator"])(**parameters)
     if "estimator" in value:
         made = object.__new__(_find_class(value["estimator"]))
-        vars(made).update(from_json(value["state"]))
+        vars(made).update(from_json(value["state"], arrays))
         return made
     if "array" in value:
         return np.array(from_json(value["array"]), dtype=value["dtype"])
     ((kind, content),) = value.items()
-    return _READERS[kind](content)
+    return _READERS[kind](from_json(content, arrays))
 
 
 def _make(kind: str, *arguments: Any) -> Any:
@@ -494,11 +529,11 @@ def _make(kind: str, *arguments: Any) -> Any:
 _READERS: dict[str, Callable[[Any], Any]] = {
     "dtype": np.dtype,
     "float": float,
-    "items": lambda pairs: {from_json(key): from_json(item) for key, item in pairs},
-    "made": lambda parts: _make(*from_json(parts)),
-    "list": from_json,  # lists of transformers were written so at first
+    "items": dict,
+    "made": lambda parts: _make(*parts),
+    "list": list,  # lists of transformers were written so at first
     "set": set,
     "slice": lambda ends: slice(*ends),
-    "tuple": lambda items: tuple(from_json(items)),
+    "tuple": tuple,
     "type": lambda code: np.dtype(code).type,
 }

@@ -40,6 +40,8 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
 
     DataError says what to do with a single text, several columns, and values that are no text.
     """
+    if isinstance(X, FrameEncoding):
+        return X
     if isinstance(X, str):
         raise DataError(
             "Iterable over raw text documents expected, string object received: give a list, [X]"
@@ -47,8 +49,11 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
     lengths, parts = None, None
     if type(X).__module__.startswith("dask.bag"):
         parts = X.to_delayed()
-    else:
-        X = _take_column(unwrap_array(X, "X"))
+    elif not (kinds is object and isinstance(X, list | tuple)):  # dicts are documents, not rows
+        X = unwrap_array(X, "X")
+        if isinstance(X, EncodedRows) and not X.is_persisted:  # such as imputed text
+            X = X.to_frame([*X.columns])
+        X = _take_column(X)
     if isinstance(X, da.Array):
         lengths, parts = known_lengths(X), X.to_delayed().tolist()
     if parts is not None:

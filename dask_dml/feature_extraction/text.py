@@ -7,6 +7,7 @@ fits and transforms text in this process, and each block of lazy text.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +22,7 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml.data.columns.summaries import sum_partitions
 from dask_dml.data.ingest.rows import EncodedRows, FrameEncoding, delayed_chunks
 from dask_dml.data.workers import run_sum
 from dask_dml.errors import DataError
@@ -136,7 +138,7 @@ class _Words:
         )
 
 
-def _count_words(vectorizer: Any, part: Any) -> _Words:
+def _count_words(vectorizer: Any, part: Any, number: int, y: Any) -> _Words:
     documents: Counter[str] = Counter()
     times: Counter[str] = Counter()
     has_times = vectorizer.max_features is not None and not vectorizer.binary
@@ -155,19 +157,39 @@ class _WordCounter(_Vectorizer):
     _has_weights = False
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
+        words = documents.stand_in
+        if (count := self._summariser(documents)) is None:
+            return documents
+        if not isinstance(words, _Words):
+            words = sum_partitions(count, documents.frame)
+        if not self.fixed_vocabulary_:
+            self.vocabulary_ = self._choose_words(words)
+        self._weigh_words(words)
+        return replace(documents, lengths=words.lengths)
+
+    def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that counts the words of partitions, or None if none is needed."""
+        open_documents(documents.frame, self._kinds)  # refuses numbers, and several columns
         self._validate_params()
-        self._warn_for_unused_params()
         self._validate_ngram_range()
         self._validate_vocabulary()
+        # scikit-learn warns of parameters that contradict each other, here and not on the workers.
+        if self.fixed_vocabulary_:
+            sklearn_text.CountVectorizer.fit_transform(self, [])
+        else:
+            self._warn_for_unused_params()
+            self.build_analyzer()
         if self.fixed_vocabulary_ and not self._has_weights:
-            return documents
-        count, plain = delayed(_count_words, pure=False), copy(self)
+            return None
+        plain = copy(self)
         plain.__dict__.pop("vocabulary_", None)  # of an earlier fit
-        found: _Words = run_sum([count(plain, part) for part in documents.frame.to_delayed()])
-        if not self.fixed_vocabulary_:
-            self.vocabulary_ = self._choose_words(found)
-        self._weigh_words(found)
-        return replace(documents, lengths=found.lengths)
+        return partial(_count_words, plain)
+
+    def _with_summary(
+        self, documents: FrameEncoding, words: _Words, later: Sequence[Any] = ()
+    ) -> FrameEncoding:
+        """Return documents from which `fit` learns without reading them."""
+        return replace(documents, stand_in=words)
 
     def _choose_words(self, found: _Words) -> dict[str, int]:
         """Select words by the rules of scikit-learn, and number them in alphabetical order."""
@@ -251,7 +273,9 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
         return super()._make_none().astype(_float_type(self.dtype))
 
 
-class TfidfTransformer(SavedWhole, sklearn_text.TfidfTransformer):
+class TfidfTransformer(  # type: ignore[call-arg]
+    SavedWhole, sklearn_text.TfidfTransformer, auto_wrap_output_keys=None
+):
     """Weigh counts of words by the rarity of the words.
 
     Parameters, attributes and results are those of scikit-learn's class of this name. Lazy counts
@@ -279,7 +303,9 @@ class TfidfTransformer(SavedWhole, sklearn_text.TfidfTransformer):
             return super().transform(X, copy)
         is_encoded = isinstance(rows.X, EncodedRows) and not rows.X.is_persisted
         counts: Any = rows.X.encoding if is_encoded else rows.features()
-        none = csr_matrix((0, self.n_features_in_), dtype=_float_type(counts.dtype))
+        # The weights may have been set without a fit.
+        n_features = len(self.idf_) if hasattr(self, "idf_") else self.n_features_in_
+        none = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
         return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), none)
 
     def _weigh_words(self, documents: NDArray[Any], n_rows: int, dtype: Any) -> None:

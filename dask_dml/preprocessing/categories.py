@@ -162,7 +162,8 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     Parameters
     ----------
     columns : sequence, optional
-        Columns to encode. By default, these are all columns of the type category.
+        Columns to encode. By default, these are all columns of the type category, and columns of
+        text are refused.
     drop_first : bool, default False
         Leave out the first category of each column.
 
@@ -192,14 +193,17 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         """Find the categories by the types of the columns; no data are read, and y is not used."""
         X = self._open(X)
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
-        columns = meta.select_dtypes("category").columns if self.columns is None else self.columns
+        # Text is refused below, since it would otherwise stay text without a word.
+        texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
+        columns = texts if self.columns is None else self.columns
         self.dtypes_ = meta.dtypes[[*columns]].to_dict()
         for name, dtype in self.dtypes_.items():
             is_category = isinstance(dtype, pd.CategoricalDtype)
             if not is_category or (is_dask_frame(X) and not X[name].cat.known):
                 raise DataError(
                     f"column {name!r} must be categorical, with known categories, and has type "
-                    f"{dtype}: put Categorizer() before DummyEncoder()"
+                    f"{dtype}: put Categorizer() before DummyEncoder(), or name the other "
+                    "columns in DummyEncoder(columns=...)"
                 )
         self.columns_ = pd.Index([*X.columns])
         self.transformed_columns_ = self._names_out = pd.Index([*self._convert(meta).columns])

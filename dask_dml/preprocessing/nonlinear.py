@@ -1,14 +1,12 @@
 """Functions of columns of numbers: polynomials, splines, quantiles, and those of one's own.
 
 Means and variances of their results do not follow from those of the columns. So a later step of a
-pipeline reads dask data again to learn them. Within a branch of a `ColumnTransformer`, it learns
-from the random sample of the rows.
+pipeline reads dask data again to learn them, unless the table is small.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Any, Self
 
 import dask.array as da
@@ -17,7 +15,7 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array
 
-from dask_dml.data.columns.summaries import StandIn
+from dask_dml.data.columns.stand_ins import StandIn
 from dask_dml.data.ingest.rows import FrameEncoding, is_dask_frame, map_partitions, map_rows
 from dask_dml.matrix.rows import empty_csr
 from dask_dml.preprocessing.transformers import NumberTransformer
@@ -39,10 +37,14 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
 
     _sources = None
 
-    def _learn(self, table: FrameEncoding, y: Any = None) -> FrameEncoding:
-        # The number of columns is enough.
-        known = StandIn(0.0, [0], table.columns) if table.stand_in is None else table.stand_in
-        return super()._learn(replace(table, stand_in=known))
+    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        super()._summariser(table, later)  # refuses what is no number
+        return None  # the number of columns is enough
+
+    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
+        table = self._learn(table, y)
+        self._fit_stand_in(StandIn(0.0, [0], table.columns))
+        return table
 
 
 class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransformer):

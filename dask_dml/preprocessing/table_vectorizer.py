@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -28,13 +29,14 @@ from dask_dml.data.columns.encoders import (
     encode_table,
 )
 from dask_dml.data.columns.pairs import choose_pairs
-from dask_dml.data.columns.summaries import summarise_table
+from dask_dml.data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml.data.columns.text import ISO
 from dask_dml.data.ingest.columns import ANY_FORM, are_named_rows, default_names
 from dask_dml.data.ingest.files import CsvOptions, find_files
 from dask_dml.data.ingest.frames import are_table_files, open_tables
 from dask_dml.data.ingest.rows import (
     EncodedRows,
+    FrameEncoding,
     column_names,
     compute_known_columns,
     is_dask_frame,
@@ -249,12 +251,13 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         with followed(self) as call:
             if are_table_files(X):
                 call.begin("reading the files")
+            X, summary = (X.frame, X.stand_in) if isinstance(X, FrameEncoding) else (X, None)
             table = _as_table(X)
             names, n_columns = column_names(table), len(table.columns)
             is_remote = is_dask_frame(table) and cluster_client() is not None
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
-            summary = summarise_table(table, y=self._open_target(table, y))
+            summary = summary or summarise_table(table, y=self._open_target(table, y))
             call.size = summary.n_rows, n_columns, len(summary.partitions)
         if summary.n_rows < 2:
             raise DataError(
@@ -282,6 +285,21 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         return table, summary.partitions
+
+    @property
+    def _needs_target(self) -> bool:
+        return self.interactions
+
+    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that summarises partitions in the pass of a `ColumnTransformer`."""
+        self._check_arguments()
+        return partial(summarise_frame, columns=[*table.columns])
+
+    def _with_summary(
+        self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
+    ) -> FrameEncoding:
+        """Return a table from which `fit` learns without reading it."""
+        return replace(table, stand_in=summary)
 
     def _open_target(self, table: Any, y: Any) -> Any:
         """Return the target as the table needs it, if there are interactions to find."""

@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import warnings
+from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import replace
+from functools import partial
 from typing import Any, Self
 
+import dask.array as da
 import numpy as np
 import pandas as pd
 import sklearn.preprocessing
 from numpy.typing import NDArray
+from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml.data.columns.summaries import StandIn
+from dask_dml.data.columns.stand_ins import Column, StandIn
 from dask_dml.data.columns.targets import MOST_LABELS, N_GROUPS, add_moments, group_rows
+from dask_dml.data.ingest.rows import (
+    EncodedRows,
+    FrameEncoding,
+    align_row_chunks,
+    as_frame,
+    bind_form,
+    is_dask_frame,
+    known_lengths,
+    lazy_arrays,
+    unchanged,
+)
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing.transformers import Encoder
 
+# The name of the column that has the group of each training row.
+_GROUP = "\0group"
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 
 
@@ -28,9 +46,9 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     lazily.
 
     `fit_transform` encodes each row by the targets of other folds, so that a model cannot read a
-    row's own target from its features. The fold of a row of dask data follows from its index: rows
-    with the same index are in one fold. There, ``cv`` is a number of folds up to 10, and
-    ``shuffle`` and ``random_state`` have no effect.
+    row's own target from its features. The folds of dask data are random, stratified by the target,
+    and the same in each run with the same partitions. There, ``cv`` is a number of folds up to 10,
+    or a shuffling `KFold` or `StratifiedKFold`, of which only that number is used.
 
     The 50,000 most frequent categories of a column of dask data are encoded. Others get the mean of
     the target, as new ones do. Integers with more than 100 different values are a continuous
@@ -49,17 +67,18 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     """
 
     _needs_target = True
-    # Encoders for the rows of the fit, one for each fold.
-    _of_folds: Sequence[TargetEncoder] = ()
 
     def _fit_stand_in(self, X: StandIn) -> None:
+        self._validate_params()
         self._fit(X.counted, **_OPTIONS)
         labels = X.targets[X.columns[0]]["label"]
         classes = np.unique(np.array(labels.dropna().tolist()))
         is_many = bool(labels.isna().any()) or len(classes) > MOST_LABELS
         self.target_type_ = self.target_type
+        # scikit-learn warns if most rows have a class of their own.
+        some = np.resize(classes, min(X.n_rows, 3 * len(classes)))
         if self.target_type == "auto":
-            self.target_type_ = "continuous" if labels.isna().any() else type_of_target(classes)
+            self.target_type_ = "continuous" if labels.isna().any() else type_of_target(some)
         is_continuous = self.target_type_ == "continuous"
         if classes.dtype.kind not in "biuf" if is_continuous else is_many:
             raise DataError(
@@ -71,20 +90,32 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         self.classes_ = None if is_continuous else classes
         self._set_encodings(X, None, 1)
 
+    def _sums_by_category(self, X: StandIn) -> list[pd.DataFrame]:
+        """Return the sums of the target for each column; ``category`` is -1 for uncounted ones.
+
+        As in scikit-learn, values that are not among the given ``categories`` count for the first
+        one, although they are not ``is_known`` and are encoded by the mean.
+        """
+        codes, is_known = self._transform(X.counted, **_OPTIONS)
+        return [
+            sums.assign(
+                category=np.where(sums["level"] < 0, -1, codes[sums["level"], j]),
+                is_known=is_known[sums["level"], j],
+            )
+            for j, sums in enumerate(X.targets[name] for name in X.columns)
+        ]
+
     def _set_encodings(self, X: StandIn, fold: int | None, n_folds: Any) -> Self:
         """Set the encodings and the mean of the target from the rows outside of a fold."""
-        codes = self._transform(X.counted, **_OPTIONS)[0]
         found = []
-        for j, name in enumerate(X.columns):
-            sums = X.targets[name]
+        for j, sums in enumerate(self._sums_by_category(X)):
             sums = sums[sums["group"] % n_folds != fold]
             if sums.empty:
                 raise DataError(
-                    "all rows have the same index, so they are in one fold: give X and y "
-                    "another index, such as that of frame.reset_index(drop=True)"
+                    f"X has {X.n_rows} rows, too few for the {n_folds} folds of TargetEncoder: "
+                    "give it more rows, or call fit and then transform"
                 )
-            level = sums["level"].to_numpy()
-            at = np.where(level < 0, -1, codes[level, j])
+            at = sums["category"].to_numpy()
             outputs = [sums]
             if self.classes_ is not None:
                 labels, first = sums["label"], self.classes_[0]
@@ -115,27 +146,69 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             found = weight * mean + (1.0 - weight) * average
         return np.where(np.isnan(found), average, found), float(average)
 
-    def _cross_fitted(self, X: StandIn) -> TargetEncoder:
+    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        n_folds, y = self._count_folds(), self._find_target(table, y)
+        table = self._fit_table(table, y)
+        X, plain = table.stand_in, self._without_output_config()
+        if self.classes_ is not None:
+            sizes = X.targets[X.columns[0]].groupby("label")["n"].sum()
+            if (fewest := int(sizes.min())) < n_folds <= sizes.max():
+                warnings.warn(
+                    f"The least populated class in y has only {fewest} members, which is less than "
+                    f"n_splits={n_folds}. If y is a quantity, give target_type='continuous'.",
+                    UserWarning,
+                    stacklevel=3,
+                )
+        encoders = [copy(plain)._set_encodings(X, fold, n_folds) for fold in range(n_folds)]
+        encoding = replace(
+            table,
+            frame=_with_groups(table, y),
+            form=bind_form(partial(_cross_fit, encoders, table.columns), table.form),
+            columns=self._names_out,
+            dtype=np.dtype(np.float64),
+            row_nbytes=8 * len(self._sources),
+            stand_in=self._follow_folds(X, encoders),
+            has_codes=False,
+        )
+        return EncodedRows.of_frame(encoding)
+
+    def _count_folds(self) -> int:
+        if self.shuffle != "deprecated" or self.random_state != "deprecated":
+            warnings.warn(
+                "`TargetEncoder.shuffle` and `TargetEncoder.random_state` are deprecated in "
+                "scikit-learn, and have no effect on dask data: leave them out",
+                FutureWarning,
+                stacklevel=4,
+            )
         n_folds = 5 if self.cv is None else self.cv
+        if isinstance(n_folds, KFold | StratifiedKFold) and n_folds.shuffle:
+            n_folds = n_folds.n_splits
         if not (isinstance(n_folds, int | np.integer) and 2 <= n_folds <= N_GROUPS):
             raise IncompatibleError(
                 f"TargetEncoder(cv={self.cv!r}) is for data in this process: for dask data, give a "
                 f"number of folds from 2 to {N_GROUPS}"
             )
-        for name, sums in X.targets.items():
-            _check_folds(name, sums)
-        made = copy(self)
-        made._of_folds = [copy(self)._set_encodings(X, k, n_folds) for k in range(n_folds)]
-        return made
+        return int(n_folds)
+
+    def _follow_folds(self, X: StandIn, encoders: Sequence[TargetEncoder]) -> StandIn:
+        """Return the stand-in of the training rows, which have a value per category and fold."""
+        by_category, columns = self._sums_by_category(X), []
+        for k, j in enumerate(self._sources):
+            # Rows without a category get the mean.
+            means = [np.ravel(each.target_mean_) for each in encoders]
+            values = np.array(
+                [
+                    np.append(each.encodings_[k], mean[k % len(mean)])
+                    for each, mean in zip(encoders, means, strict=True)
+                ]
+            )
+            sums, counts = by_category[j], np.zeros(values.shape)
+            at = sums["group"] % len(encoders), sums["category"].where(sums["is_known"], -1)
+            np.add.at(counts, at, sums["n"])
+            columns.append(Column.of_counts(values.ravel(), counts.ravel(), X.n_drawn))
+        return StandIn.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
-        if self._of_folds:
-            found = np.empty((len(X), len(self._sources)))
-            folds = group_rows(X.index) % len(self._of_folds)
-            for fold, encoder in enumerate(self._of_folds):
-                if len(rows := np.flatnonzero(folds == fold)):
-                    found[rows] = encoder._transform_rows(X.iloc[rows])
-            return found
         distinct, at = self._distinct_rows(X)
         found = np.asarray(super()._transform_rows(distinct))
         return np.take_along_axis(found, at[:, self._sources], axis=0)
@@ -149,12 +222,35 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
 
 
-def _check_folds(column: Any, sums: pd.DataFrame) -> None:
-    """Refuse an index that puts all rows of a level into one fold."""
-    by_level = sums.groupby("level").agg(n=("n", "sum"), n_groups=("group", "nunique"))
-    is_apart = (by_level["n_groups"] == 1) & (by_level["n"] >= N_GROUPS)
-    if by_level["n"][is_apart].sum() > 0.5 * by_level["n"].sum():
-        raise DataError(
-            f"rows with the same value of column {column!r} have the same index, so they are in "
-            "one fold: give X and y another index, such as that of frame.reset_index(drop=True)"
-        )
+def _with_groups(table: FrameEncoding, y: Any) -> Any:
+    """Return the frame of a table with the groups in which its summary has counted the rows."""
+    import dask.dataframe as dd
+
+    frame = table.frame
+    if not (is_dask_frame(y) and y.npartitions == frame.npartitions):
+        y = lazy_arrays(y=y)["y"]
+        if known_lengths(y) or y.numblocks[0] != frame.npartitions:
+            rows = da.empty(sum(table.lengths or ()), chunks=(table.lengths,))
+            y = align_row_chunks(rows, y=y)["y"]
+        y = dd.from_dask_array(y)
+    meta = frame._meta.assign(**{_GROUP: 0})
+    return dd.map_partitions(
+        _add_groups, frame, y, meta=meta, align_dataframes=False, enforce_metadata=False
+    )
+
+
+def _add_groups(part: pd.DataFrame, y: Any, partition_info: Any = None) -> pd.DataFrame:
+    return part.assign(**{_GROUP: group_rows(part, y, partition_info["number"])})
+
+
+def _cross_fit(
+    encoders: Sequence[TargetEncoder], columns: Any, before: Callable[[Any], Any], part: Any
+) -> NDArray[np.float64]:
+    """Encode each row of a partition by the encoder that has not seen its fold."""
+    folds, X = part[_GROUP].to_numpy() % len(encoders), part.drop(columns=_GROUP)
+    X = X if before is unchanged else as_frame(X, before, columns)
+    encoded = np.empty((len(X), len(encoders[0]._sources)))
+    for fold, encoder in enumerate(encoders):
+        if len(rows := np.flatnonzero(folds == fold)):
+            encoded[rows] = encoder._transform_rows(X.iloc[rows])
+    return encoded

@@ -2,13 +2,14 @@
 
 Each class inherits from `LazyTransformer` first, then from scikit-learn's class, whose own code
 fits and transforms data in this process. For a dask DataFrame, a dask array, files or a dataset,
-the class is fitted to a small stand-in (see `dask_dml.data.columns.summaries`), and transforms each
+the class is fitted to a small stand-in (see `dask_dml.data.columns.stand_ins`), and transforms each
 partition when it is computed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -29,15 +30,18 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml.containers import in_container, like_rows, names_out
 from dask_dml.data.columns.encoders import NamedBlock
-from dask_dml.data.columns.summaries import COUNTED_LEVELS, StandIn, learn
+from dask_dml.data.columns.stand_ins import StandIn, make_summariser
+from dask_dml.data.columns.summaries import COUNTED_LEVELS, TableSummary, sum_partitions
 from dask_dml.data.ingest.columns import as_pandas, check_numeric, float_type, level_name
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     FrameEncoding,
+    bind_form,
     column_names,
     compute_known_columns,
     has_partitions,
     is_dask_frame,
+    is_frame,
     known_lengths,
     map_frame,
     map_rows,
@@ -53,11 +57,13 @@ from dask_dml.rows import Rows, open_rows
 from dask_dml.stages import followed
 
 _PLAIN_OUTPUT = {"transform": "default"}
+# Larger results of a function of the rows are not kept as a stand-in.
+_WHOLE_VALUES = 2**21
 
 
 def open_table(X: Any) -> Any:
     """Return a `FrameEncoding` of lazy data, and other data unchanged."""
-    if isinstance(X, StandIn):
+    if isinstance(X, FrameEncoding):
         return X
     rows = open_rows(X, reads_files=True)
     X, dataset, lengths = rows.X, rows.dataset, None
@@ -108,7 +114,7 @@ def plain_text(frame: Any) -> Any:
 
 
 def _apply(
-    step: LazyTransformer, before: Callable[[Any], Any], columns: pd.Index[Any], part: Any
+    step: LazyTransformer, columns: pd.Index[Any], before: Callable[[Any], Any], part: Any
 ) -> Any:
     """Transform one partition with all steps; the earlier ones make these columns."""
     rows = before(part)
@@ -160,9 +166,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         X = open_table(X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
-            X = self._learn(X, y).stand_in
-        if isinstance(X, StandIn):
-            self._fit_stand_in(X)
+            self._fit_table(X, y)
         elif (hasattr(X, "columns") and 0 in X.shape) or (isinstance(X, list) and not X):
             raise DataError("X has no columns or no rows, and at least 1 of each is needed")
         else:
@@ -174,10 +178,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         given, X = X, open_table(X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
-            X = self._learn(X, y)
-            self._fit_stand_in(X.stand_in)
-            found = self._transform_lazily(X, self._cross_fitted(X.stand_in))
-            return in_container(found, given, self)
+            return in_container(self._fit_transform_table(X, y), given, self)
         config = vars(self).get("_sklearn_output_config")
         self._sklearn_output_config = _PLAIN_OUTPUT
         try:
@@ -186,7 +187,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             del self._sklearn_output_config
             if config is not None:
                 self._sklearn_output_config = config
-        return found if isinstance(X, StandIn) else in_container(found, given, self)
+        return in_container(found, given, self)
 
     def transform(self, X: Any, **options: Any) -> Any:
         """Transform the columns of X.
@@ -206,11 +207,9 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         """
         check_is_fitted(self)
         given, X = X, open_table(X)
-        if isinstance(X, StandIn):
-            return self._without_output_config()._follow(X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
-            found = self._transform_lazily(X)
+            found = self._transform_table(X)
         else:
             found = self._without_output_config()._transform_rows(X, **options)
         return in_container(found, given, self)
@@ -256,29 +255,34 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         plain._sklearn_output_config = _PLAIN_OUTPUT
         return plain
 
-    def _cross_fitted(self, X: StandIn) -> LazyTransformer:
-        """Return the transformer for the rows of the fit, of which this is the stand-in."""
-        return self
+    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
+        """Fit lazy rows, and return them with what is known of them now."""
+        table = self._learn(table, y)
+        self._fit_stand_in(table.stand_in)
+        return table
 
-    def _transform_lazily(
-        self, before: FrameEncoding, step: LazyTransformer | None = None
-    ) -> EncodedRows:
-        """Transform each partition when it is computed, by this or another ``step``."""
-        step = (step or self)._without_output_config()
+    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        return self._transform_table(self._fit_table(table, y))
+
+    def _transform_table(self, before: FrameEncoding) -> Any:
+        """Transform each partition when it is computed."""
+        step = self._without_output_config()
         frame = self._select(before.frame) if before.is_raw else before.frame
         none = self._transform_none(before.dtype)
         row_nbytes = none.dtype.itemsize * none.shape[1]
         if isinstance(none, CategoricalBlock):
             row_nbytes = none.dtype.itemsize * none.numbers.shape[1] + 4 * none.codes.shape[1]
-        is_followed = self._sources is not None and before.stand_in is not None
+        stand_in = step._follow(before.stand_in) if isinstance(before.stand_in, StandIn) else None
+        if isinstance(stand_in, StandIn) and np.float32 in (before.dtype, none.dtype):
+            stand_in = stand_in.rounded()  # it may have been computed in double precision
         encoding = replace(
             before,
             frame=frame,
-            form=partial(_apply, step, before.form, before.columns),
+            form=bind_form(partial(_apply, step, before.columns), before.form),
             columns=self._names_out,
             dtype=none.dtype,
             row_nbytes=row_nbytes,
-            stand_in=self.transform(before.stand_in) if is_followed else None,
+            stand_in=stand_in,
             has_codes=isinstance(none, CategoricalBlock),
         )
         return EncodedRows.of_frame(encoding)
@@ -297,23 +301,48 @@ class LazyTransformer(SavedWhole, BaseEstimator):
 
     def _learn(self, table: FrameEncoding, y: Any = None) -> FrameEncoding:
         """Return a table with a stand-in that has all that `fit` needs."""
-        if table.is_raw:
-            self._check_types(table.source)
+        if (summarise := self._summariser(table)) is None:
+            return table
+        with followed(self) as call:
+            call.begin("learning the columns")
+            summary = sum_partitions(summarise, table.frame, self._find_target(table, y))
+        return self._with_summary(table, summary)
+
+    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that summarises partitions, or None if no pass is needed.
+
+        The summary also serves ``later`` steps, if possible. `ColumnTransformer` makes one pass
+        for all of its branches, and gives each summary to `_with_summary`.
+        """
         known = table.stand_in
+        if table.is_raw and known is None:
+            self._check_types(table.source)
         if isinstance(known, CategoricalBlock):
             raise IncompatibleError(
                 f"{type(self).__name__} follows a step that makes categories, which have no "
                 "values to learn from: put it before that step, or into another branch of a "
                 "ColumnTransformer"
             )
-        lacks_counts = known is None or (self._needs_counts and not known.own_is_counted.all())
-        if lacks_counts or self._needs_target:
-            columns = range(len(table.columns))
-            counted = columns if self._needs_counts else ()
-            with followed(self) as call:
-                call.begin("learning the columns")
-                return learn(table, columns, counted, self._find_target(table, y))
-        return table
+        if known is not None and self._can_learn_from(known):
+            return None
+        return make_summariser(table, self._counts(later))
+
+    def _with_summary(
+        self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
+    ) -> FrameEncoding:
+        """Return a table from which `fit` learns without reading it."""
+        stand_in = StandIn.of_summary(summary, table.source, self._counts(later))
+        return replace(table, lengths=summary.partitions, stand_in=stand_in)
+
+    def _counts(self, later: Sequence[Any]) -> bool:
+        return any(getattr(step, "_needs_counts", False) for step in (self, *later))
+
+    def _can_learn_from(self, X: StandIn) -> bool:
+        if self._needs_target and not X.targets:
+            return False
+        if self._needs_counts:
+            return X.was_counted or bool(X.own_is_counted.all())
+        return X.has_moments
 
     def _find_target(self, table: FrameEncoding, y: Any) -> Any:
         """Return the target if `fit` needs it; datasets bring theirs along."""
@@ -333,13 +362,22 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         super().fit(X)
 
     def _follow(self, X: StandIn) -> Any:
-        """Transform a stand-in."""
-        found, sources = self._transform_rows(X), self._sources
-        if isinstance(found, CategoricalBlock):
-            return found
+        """Return the stand-in of the result, or None if only reading the rows tells it."""
+        sources, names = self._sources, self._names_out
         if sources is None:
-            return X.sampled(found, self._names_out)
-        return X.follow(found, sources, self._names_out)
+            if not X.is_whole or X.n_rows * len(names) > _WHOLE_VALUES:
+                return None
+            rows = self._transform_rows(X.drawn)
+            return StandIn.of_rows(rows.toarray() if hasattr(rows, "toarray") else rows, names)
+        if isinstance(none := self._transform_none(np.float64), CategoricalBlock):
+            return none
+        if not (X.own_is_counted.all() or self._is_affine(X)):
+            return None
+        return X.follow(self._transform_rows(X), sources, names)
+
+    def _is_affine(self, X: StandIn) -> bool:
+        """Whether the known values of each of these columns are only shifted and scaled."""
+        return False
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         """Transform rows in this process."""
@@ -392,6 +430,9 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
             sample_weight = compute_known_columns(sample_weight=sample_weight)["sample_weight"]
         return super().fit(X, y, sample_weight=sample_weight)
 
+    def _is_affine(self, X: StandIn) -> bool:
+        return True
+
     def _fit_stand_in(self, X: StandIn) -> None:
         super()._fit_stand_in(X.counted)
         n, mean, variance = X.moments()
@@ -417,6 +458,10 @@ class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
         super()._fit_stand_in(X.counted)
         self.n_samples_seen_ = X.n_rows
 
+    def _is_affine(self, X: StandIn) -> bool:
+        values = X.counted.to_numpy(np.float64)
+        return not (self.clip and np.any((values < self.data_min_) | (values > self.data_max_)))
+
 
 class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
     """Scale columns by their median and quantiles, like scikit-learn's class of this name.
@@ -432,17 +477,14 @@ class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
     def _fit_stand_in(self, X: StandIn) -> None:
         super()._fit_stand_in(X.drawn)  # type: ignore[arg-type]
 
+    def _is_affine(self, X: StandIn) -> bool:
+        return True
+
 
 class Encoder(LazyTransformer):
     """Common base of encoders, which learn and look up distinct values."""
 
     _needs_counts = True
-
-    def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
-        """Learn the columns of X and transform them; see `fit` and `transform`."""
-        if isinstance(X, StandIn):
-            return self.fit(X).transform(X)
-        return super().fit_transform(X, y, **options)
 
     def _fit_stand_in(self, X: StandIn) -> None:
         """Refuse columns with too many distinct values, unless rare ones share a category."""
@@ -587,7 +629,27 @@ class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
     Parameters and attributes are those of `sklearn.preprocessing.OrdinalEncoder`. Dask arrays and
     DataFrames, files and datasets are read once, partition by partition, and transformed lazily.
     Their columns may have 50,000 distinct values, or more if rare ones share a number.
+
+    All columns are encoded, unlike in dask-ml. A warning names numeric columns that stand beside
+    columns of the type category.
     """
+
+    def _fit(self, X: Any, **options: Any) -> Any:
+        if is_frame(X):  # a stand-in has no columns of the type category
+            self._check_types(X)
+        return super()._fit(X, **options)
+
+    def _check_types(self, source: pd.DataFrame) -> None:
+        numbers = [name for name, dtype in source.dtypes.items() if dtype.kind in "iuf"]
+        if numbers and any(isinstance(dtype, pd.CategoricalDtype) for dtype in source.dtypes):
+            warnings.warn(
+                "OrdinalEncoder encodes all columns, as in scikit-learn, so the numbers in "
+                f"{', '.join(map(repr, numbers))} become codes too. To keep them, use "
+                "make_column_transformer((OrdinalEncoder(), categorical_columns), "
+                "remainder='passthrough'); if they are categories, give them that type.",
+                UserWarning,
+                stacklevel=2,
+            )
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         distinct, at = self._distinct_rows(X)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import dask
 import dask.array as da
 import dask.bag as db
 import dask.dataframe as dd
@@ -232,3 +233,11 @@ def test_a_vocabulary_without_words_says_what_to_change(is_lazy):
         TfidfVectorizer(min_df=2).fit(documents("tea", "cake"))
     with pytest.raises(NotFittedError):
         CountVectorizer().transform(documents("tea"))
+
+
+def test_a_preprocessor_takes_the_text_out_of_dicts():
+    posts = [{"number": 1, "body": "good tea"}, {"number": 2, "body": "cold tea"}]
+    for documents in (posts, db.from_sequence(posts, npartitions=1)):
+        vectorizer = CountVectorizer(preprocessor=lambda post: post["body"])
+        with dask.config.set(scheduler="sync"):
+            assert [*vectorizer.fit(documents).get_feature_names_out()] == ["cold", "good", "tea"]

@@ -73,6 +73,8 @@ def test_what_has_no_categories_is_refused_with_the_remedy():
         Categorizer().fit(np.ones((2, 2)))
     with pytest.raises(DataError, match=r"'country' must be categorical.*Categorizer\(\)"):
         DummyEncoder(columns=["country"]).fit(VISITS)
+    with pytest.raises(DataError, match=r"'country' must be categorical.*Categorizer\(\)"):
+        DummyEncoder().fit(dd.from_pandas(VISITS, npartitions=2))
     unknown = dd.from_pandas(EXPECTED, npartitions=2)
     unknown["country"] = unknown["country"].cat.as_unknown()
     with pytest.raises(DataError, match=r"known categories"):

@@ -146,3 +146,12 @@ def test_categories_that_are_numbers_stay_numbers_in_dask_frames():
     rooms = pd.DataFrame({"room": pd.Categorical([3, 1, 3, 7])})
     encoder = OneHotEncoder().fit(dd.from_pandas(rooms, npartitions=2))
     assert encoder.categories_[0].tolist() == [1, 3, 7]
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_numbers_beside_categories_are_encoded_with_a_warning(is_lazy):
+    table = pd.DataFrame({"shop": pd.Categorical(["b", "a"]), "price": [9.5, 120.0]})
+    with pytest.warns(UserWarning, match="numbers in 'price' become codes") as caught:
+        encoder = OrdinalEncoder().fit(dd.from_pandas(table, npartitions=2) if is_lazy else table)
+    assert len(caught) == 1
+    assert encoder.transform(table)["price"].tolist() == [0, 1]

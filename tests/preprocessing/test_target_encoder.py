@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
 import sklearn.preprocessing
-from sklearn.model_selection import PredefinedSplit
+from sklearn.metrics import roc_auc_score
+from sklearn.model_selection import KFold, PredefinedSplit
 from sklearn.pipeline import make_pipeline
 from sklearn.utils.estimator_checks import parametrize_with_checks
 from support.tables import assert_same_fit, count_reads, make_visits
@@ -15,6 +17,7 @@ from support.tables import assert_same_fit, count_reads, make_visits
 import dask_dml as dml
 from dask_dml.compose import make_column_transformer
 from dask_dml.data.columns.targets import group_rows
+from dask_dml.data.ingest.rows import lazy_arrays, unwrap_array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import StandardScaler, TargetEncoder
@@ -35,7 +38,10 @@ def test_frames_are_encoded_as_by_scikit_learn(kind, smooth):
     mine = TargetEncoder(smooth=smooth).set_output(transform="pandas")
     found = mine.fit_transform(frame[[*LEVELS]], frame["y"])
     assert sorted(reads) == [0, 1, 2, 3]
-    folds = PredefinedSplit(group_rows(LEVELS.index) % 5)
+    parts = enumerate(np.split(np.arange(len(LEVELS)), 4))
+    y = np.asarray(TARGETS[kind])
+    groups = [group_rows(LEVELS.iloc[rows], y[rows], number) for number, rows in parts]
+    folds = PredefinedSplit(np.concatenate(groups) % 5)
     theirs = sklearn.preprocessing.TargetEncoder(smooth=smooth, cv=folds)
     expected = theirs.fit_transform(LEVELS, TARGETS[kind])
     np.testing.assert_allclose(found.compute(), expected, rtol=1e-9)
@@ -81,7 +87,7 @@ def test_frequent_categories_are_kept_if_there_are_very_many():
 
 
 def test_odd_targets_and_folds_are_refused():
-    frame = dd.from_pandas(LEVELS.assign(y=TARGETS["binary"], one=1), npartitions=2)
+    frame = dd.from_pandas(LEVELS.assign(y=TARGETS["binary"]), npartitions=2)
     X = frame[["items"]]
     with pytest.raises(ValueError, match="requires y"):
         TargetEncoder().fit(X)
@@ -89,9 +95,8 @@ def test_odd_targets_and_folds_are_refused():
         TargetEncoder(target_type="continuous").fit(X, frame["y"])
     with pytest.raises(IncompatibleError, match="number of folds from 2 to 10"):
         TargetEncoder(cv=20).fit_transform(X, frame["y"])
-    constant = frame.map_partitions(lambda part: part.set_index("one"))
-    with pytest.raises(DataError, match="reset_index"):
-        TargetEncoder().fit_transform(constant[["items"]], constant["y"])
+    with pytest.raises(DataError, match="too few for the 5 folds"):
+        TargetEncoder().fit_transform(X.head(1, compute=False), [0.5])
     missing = LEVELS["items"].where(LEVELS.index != 7)
     with pytest.raises(DataError, match="y contains NaN"):
         TargetEncoder().fit(X, dd.from_pandas(missing, npartitions=2))
@@ -104,8 +109,55 @@ def test_the_encoder_passes_scikit_learns_checks(estimator, check):
     check(estimator)
 
 
-def test_an_index_that_follows_the_levels_is_refused():
-    shops = np.arange(1_000) // 50
-    table = dd.from_pandas(pd.DataFrame({"shop": shops, "y": shops % 2}, shops), npartitions=3)
-    with pytest.raises(DataError, match=r"column 'shop' have the same index.*reset_index"):
-        TargetEncoder().fit_transform(table[["shop"]], table["y"])
+def make_orders(n_customers=500, n_each=4):
+    """Each customer has one order in each quarter of the rows, and a chance of returning it."""
+    rng = np.random.default_rng(0)
+    customer = np.tile(np.arange(n_customers), n_each)
+    chance = rng.random(n_customers)[customer]
+    return pd.DataFrame({"customer": customer, "y": (rng.random(len(chance)) < chance) * 1})
+
+
+@pytest.mark.parametrize("index", ["sorted", "in each partition", "constant"])
+def test_folds_do_not_depend_on_the_index(index):
+    orders = make_orders()
+    if index == "sorted":
+        orders = orders.sort_values("customer")
+    orders.index = (orders["customer"] * (index != "constant")).to_numpy()
+    frame, _ = count_reads(orders)
+    encoded = TargetEncoder().fit_transform(frame[["customer"]], frame["y"]).compute()
+    expected = TargetEncoder().fit_transform(orders[["customer"]], orders["y"])
+    scores = [roc_auc_score(orders["y"], each["customer"]) for each in (encoded, expected)]
+    assert scores[0] == pytest.approx(scores[1], abs=0.03)
+
+
+def test_no_target_leaks_if_rows_come_in_another_order_each_time():
+    rng = np.random.default_rng(0)
+    noise = make_orders().sort_values("customer").assign(y=rng.integers(0, 2, 2000))
+    frame = count_reads(noise)[0].map_partitions(
+        lambda part: part.sample(frac=1.0).reset_index(drop=True)
+    )
+    encoded = TargetEncoder().fit_transform(frame[["customer"]], frame["y"])
+    rows = lazy_arrays(X=unwrap_array(encoded, "X"), y=frame["y"])
+    X, y = dask.compute(rows["X"], rows["y"], optimize_graph=False)
+    assert abs(np.corrcoef(X[:, 0], y)[0, 1]) < 0.15
+
+
+@pytest.mark.parametrize("kind", [*TARGETS])
+def test_a_scaler_learns_from_the_cross_fitted_rows_without_reading_them(kind):
+    frame, reads = count_reads(LEVELS.assign(y=TARGETS[kind]))
+    steps = make_pipeline(TargetEncoder(cv=KFold(3, shuffle=True)), StandardScaler())
+    scaled = steps.fit_transform(frame[[*LEVELS]], frame["y"])
+    assert len(reads) == 4
+    scaled = scaled.compute()
+    np.testing.assert_allclose(scaled.mean(), 0.0, atol=1e-6)
+    np.testing.assert_allclose(scaled.std(ddof=0), 1.0, rtol=1e-6)
+
+
+def test_given_categories_and_a_target_in_memory():
+    X, y = LEVELS[["items"]], VISITS["amount"].to_numpy()
+    steps = make_pipeline(TargetEncoder(categories=[[1, 2]]), StandardScaler())
+    scaled = steps.fit_transform(dd.from_pandas(X, npartitions=3), y).compute()
+    theirs = sklearn.preprocessing.TargetEncoder(categories=[[1, 2]]).fit(X, y)
+    np.testing.assert_allclose(steps[0].encodings_, theirs.encodings_)
+    assert scaled.index.equals(X.index)
+    assert scaled["items"].std(ddof=0) == pytest.approx(1.0)

@@ -2,8 +2,6 @@
 
 Counts are exact, and so are the means and ranges of numbers and times that are no text. Those in
 text, and quantiles, come from a random sample of the rows, which is all of them in a small table.
-
-Transformers are fitted to a `StandIn`, a small table that `learn` makes of the summary.
 """
 
 from __future__ import annotations
@@ -12,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -34,10 +33,9 @@ from dask_dml.data.ingest.columns import (
     plain_column,
     read_floats,
     read_times,
-    type_levels,
     type_of,
 )
-from dask_dml.data.ingest.rows import FrameEncoding, as_frame, is_dask_frame, pair_partitions
+from dask_dml.data.ingest.rows import is_dask_frame, pair_partitions
 from dask_dml.data.workers import run_sum
 from dask_dml.errors import DataError
 from dask_dml.matrix.sampling import choose_rows, rank_rows
@@ -221,16 +219,24 @@ def summarise_table(
     """Summarise a pandas DataFrame, or a dask DataFrame partition by partition.
 
     `summarise_frame` explains ``counted``. Threads of this process do it if the data ``is_local``.
-    With a target y, the columns ``counted`` get sums of it by their levels.
+    With a target y, the sampled rows are kept with it.
     """
     if not is_dask_frame(table):
         return summarise_frame(table, counted=counted, y=y)
-    summarise = delayed(summarise_frame, pure=False)
-    columns = list(table.columns)
-    pairs = enumerate(pair_partitions(table, y))
-    parts = [summarise(part, i, counted, columns, own) for i, (part, own) in pairs]
-    summary: TableSummary = run_sum(parts, is_local)
+    summarise = partial(summarise_frame, counted=counted, columns=list(table.columns))
+    summary: TableSummary = sum_partitions(summarise, table, y, is_local)
     return summary
+
+
+def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
+    """Read a dask DataFrame once, and add ``summarise(part, number, y=...)`` of its partitions."""
+    task = delayed(_summarise_partition, pure=False)
+    pairs = enumerate(pair_partitions(frame, y))
+    return run_sum([task(summarise, part, i, own) for i, (part, own) in pairs], is_local)
+
+
+def _summarise_partition(summarise: Any, part: Any, number: int, y: Any) -> Any:
+    return summarise(part, number, y=y)
 
 
 def release_unused_memory() -> None:
@@ -249,11 +255,13 @@ def summarise_frame(
     counted: Collection[str] = (),
     columns: Sequence[Any] | None = None,
     y: NDArray[Any] | None = None,
+    groups: NDArray[np.int64] | None = None,
 ) -> TableSummary:
     """Summarise one partition of a table, which has these ``columns``, perhaps in another order.
 
     In the columns ``counted``, many distinct numbers and times are counted too, and the target y is
-    summed by their levels. If there is none, the sampled rows are kept with their target.
+    summed by their levels and the ``groups`` of the rows. If there is no such column, the sampled
+    rows are kept with their target.
     """
     release_unused_memory()
     if absent := [name for name in columns or () if name not in frame.columns]:
@@ -261,7 +269,7 @@ def summarise_frame(
     frame = frame if columns is None else frame[columns]
     ranks = rank_rows(_number_rows(frame.index, partition))
     rows = _draw_rows(ranks, frame.shape[1])
-    target = None if y is None else targets.describe_target(y, frame.index)
+    target = None if y is None or groups is None else targets.describe_target(y, groups)
     drawn = None if y is None or counted else frame.iloc[rows].set_axis(y[rows])
     is_complete = np.ones(len(frame), bool)
     found, sample = {}, {}
@@ -361,197 +369,3 @@ def time_parts(times: NDArray[np.datetime64]) -> dict[str, NDArray[np.int64]]:
         "weekday": (days.astype(np.int64) + 3) % 7,  # day 0 was a Thursday
         "hour": (times - days).astype("m8[h]").astype(np.int64),
     }
-
-
-class StandIn(pd.DataFrame):
-    """A stand-in: first a random sample of the rows, then for each column its values with counts.
-
-    The sample has ``n_drawn`` rows. ``counts`` has the rows of the whole table for each of the last
-    values, and ``is_counted`` says whether these are all distinct values of a column. ``n_rows``
-    are those of the whole table. ``source`` has no rows, and the columns with the types of the
-    whole table. ``targets`` has the sums of a target for each column, if there is one; their
-    ``level`` is the position of a value among those with counts, or -1 for other values.
-    """
-
-    _metadata = ["n_drawn", "counts", "is_counted", "n_rows", "source", "targets"]  # noqa: RUF012 (an interface of pandas)
-    n_drawn: int
-    counts: pd.DataFrame
-    is_counted: pd.Series[bool]
-    n_rows: int
-    source: pd.DataFrame | None
-    targets: dict[Any, Any]
-
-    @property
-    def _constructor(self) -> Any:
-        return StandIn
-
-    def follow(self, values: Any, columns: list[int], names: pd.Index[Any]) -> StandIn:
-        """Return the stand-in of a table whose values were made from those in these columns."""
-        made = StandIn(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
-        made.counts = self.own_counts.take(columns, axis=1).set_axis(names, axis=1)
-        made.is_counted = self.own_is_counted.take(columns).set_axis(names)
-        made.n_drawn, made.n_rows, made.source = self.n_drawn, self.n_rows, None
-        sources = zip(names, self.columns[columns], strict=True)
-        made.targets = {name: self.targets.get(source) for name, source in sources}
-        return made
-
-    def sampled(self, values: Any, names: pd.Index[Any]) -> StandIn:
-        """Return the stand-in of a table whose values are any function of the rows.
-
-        Each row of the sample then stands for the same number of rows.
-        """
-        values = np.array(values.toarray() if hasattr(values, "toarray") else values)
-        values[self.n_drawn :] = values[0]
-        made = StandIn(pd.DataFrame(values, columns=names))
-        weights = (np.arange(len(values)) < self.n_drawn) * (self.n_rows / self.n_drawn)
-        made.counts = pd.DataFrame(dict.fromkeys(names, weights))
-        made.is_counted = pd.Series(False, names)
-        made.n_drawn, made.n_rows, made.source, made.targets = self.n_drawn, self.n_rows, None, {}
-        return made
-
-    @property
-    def own_counts(self) -> pd.DataFrame:
-        """The counts of the columns that are still here, after some were selected."""
-        return self.counts[self.columns]
-
-    @property
-    def own_is_counted(self) -> pd.Series[bool]:
-        """`is_counted` for the columns that are still here."""
-        return self.is_counted[self.columns]
-
-    @property
-    def drawn(self) -> pd.DataFrame:
-        """The sample of the rows, for quantiles."""
-        return pd.DataFrame(self.iloc[: self.n_drawn])
-
-    @property
-    def counted(self) -> StandIn:
-        """The values with counts."""
-        return self.iloc[len(self) - len(self.counts) :]
-
-    def totals(self, column: int) -> pd.Series[float]:
-        """Count the rows of each distinct value of a column, in sorted order; NaN comes last."""
-        counts = self.own_counts.iloc[:, column]
-        values = pd.Series(self.counted.iloc[:, column].to_numpy())
-        return counts.groupby(values, dropna=False).sum()
-
-    def moments(self) -> tuple[NDArray[np.int64], NDArray[np.float64], NDArray[np.float64]]:
-        """Return the known values, the mean and the variance of each column."""
-        values = self.counted.to_numpy(np.float64)
-        is_known = ~np.isnan(values)
-        counts, values = self.own_counts.to_numpy() * is_known, np.where(is_known, values, 0.0)
-        n = counts.sum(axis=0)
-        with np.errstate(invalid="ignore"):  # no known value: the mean is NaN, as in scikit-learn
-            mean = (counts * values).sum(axis=0) / n
-            variance = (counts * (values - mean) ** 2).sum(axis=0) / n
-        return np.rint(n).astype(np.int64), mean, variance
-
-
-def learn(
-    table: FrameEncoding, used: Collection[int], counted: Collection[int], y: Any = None
-) -> FrameEncoding:
-    """Read a table once, and return it with its stand-in and the rows of each partition.
-
-    Only the columns ``used`` are read: others have no values in the stand-in. Those ``counted``
-    keep all distinct values, also numbers, and the sums of a target y by these.
-    """
-    frame, source = table.frame, table.source
-    if not table.is_raw:
-        frame = frame.map_partitions(
-            as_frame, table.form, source.columns, meta=source, enforce_metadata=False
-        )
-    names = [str(source.columns[j]) for j in counted]
-    summary = summarise_table(frame[[source.columns[j] for j in sorted(used)]], names, y=y)
-    if not (summary.n_rows and len(source.columns)):
-        raise DataError(
-            f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one column "
-            "are needed"
-        )
-    found = [_describe(summary, str(name), dtype) for name, dtype in source.dtypes.items()]
-    n_values = max(len(own) for own, _, _, _ in found)
-    values, counts = {}, {}
-    for name, (own, rows, _, drawn) in zip(source.columns, found, strict=True):
-        # Short columns repeat their last value, which then counts for no row.
-        at = np.minimum(np.arange(n_values), len(own) - 1)
-        values[name] = np.concatenate([drawn, own[at]])
-        counts[name] = np.append(rows, np.zeros(n_values - len(rows)))
-    made = StandIn(values)
-    made.counts = pd.DataFrame(counts)
-    made.is_counted = pd.Series([is_counted for _, _, is_counted, _ in found], made.columns)
-    made.n_drawn, made.n_rows, made.source = len(summary.ranks), summary.n_rows, source
-    made.targets = {
-        name: targets.place_levels(column.target, column.levels, len(own))
-        for name, (own, _, _, _) in zip(source.columns, found, strict=True)
-        if (column := summary.columns.get(str(name))) and column.target is not None
-    }
-    return replace(table, lengths=summary.partitions, stand_in=made)
-
-
-def _describe(
-    summary: TableSummary, name: str, dtype: Any
-) -> tuple[NDArray[Any], NDArray[np.float64], bool, NDArray[Any]]:
-    """Choose the values that stand in for a column; one that is not used has none.
-
-    Returns the values, the rows that each stands for, whether these are all distinct values of the
-    column, and a sample of it.
-    """
-    if name not in summary.columns:
-        return np.array([np.nan]), np.zeros(1), False, np.full(len(summary.ranks), np.nan)
-    column, drawn = summary.columns[name], summary.sampled(name)
-    n_known = summary.n_rows - column.n_missing
-    is_counted = column.levels.total() + column.n_infinite >= n_known
-    values: NDArray[Any]
-    is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
-    if is_numeric and not is_counted and column.target is None:
-        values, counts = _points(column.numbers)
-    elif column.times.days.n_finite and not column.levels:
-        # It is a single time, which scikit-learn refuses as a number.
-        values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
-        counts = np.array([float(n_known)])
-    else:
-        values = type_levels([*column.levels], dtype)
-        counts = np.array([*column.levels.values()], np.float64)
-    is_number = values.dtype.kind in "biuf"
-    if column.n_infinite and is_number:
-        values, counts = np.append(values, np.inf), np.append(counts, column.n_infinite)
-    known = values, counts
-    if column.n_missing or not len(values):
-        values = values if is_number else values.astype(object)
-        values, counts = np.append(values, np.nan), np.append(counts, column.n_missing)
-    sample: NDArray[Any] = drawn
-    has_numbers = is_number and not np.isnan(drawn).all()
-    if is_counted or not has_numbers:
-        sample = _spread(values, counts, len(drawn))
-        if pd.isna(sample).all() and len(known[0]):  # nearly all are missing
-            sample = _spread(*known, len(drawn))
-        if has_numbers:  # in the order of the sampled rows, so that columns vary together
-            sample[np.argsort(drawn, kind="stable")] = np.sort(sample)
-    else:
-        sample[np.nanargmin(sample)] = np.nanmin(values)
-        sample[np.nanargmax(sample)] = np.nanmax(values)
-    return values, counts, is_counted, sample
-
-
-def _points(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Choose two numbers with the mean and the variance of others, and add the lowest.
-
-    One of the two is the highest. The other is above the lowest (Bhatia & Davis, 2000).
-    """
-    if not numbers.minimum < numbers.mean < numbers.maximum:  # constant, to rounding
-        return np.array([numbers.maximum, numbers.minimum]), np.array(
-            [float(numbers.n_finite), 0.0]
-        )
-    ratio = (numbers.maximum - numbers.mean) / numbers.deviation
-    n_highest = numbers.n_finite / (1.0 + ratio**2)
-    other = max(numbers.mean - numbers.deviation / ratio, numbers.minimum)
-    values = np.array([numbers.maximum, other, numbers.minimum])
-    return values, np.array([n_highest, numbers.n_finite - n_highest, 0.0])
-
-
-def _spread(values: NDArray[Any], counts: NDArray[np.float64], n_drawn: int) -> NDArray[Any]:
-    """Repeat values by their counts, in proportion."""
-    ends = np.cumsum(counts)
-    ranks = (np.arange(n_drawn) + 0.5) * (ends[-1] / max(n_drawn, 1))
-    at = np.minimum(np.searchsorted(ends, ranks, side="right"), len(values) - 1)
-    spread: NDArray[Any] = values[at]
-    return spread

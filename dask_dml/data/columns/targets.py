@@ -14,8 +14,9 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml.data.ingest.columns import as_text, factorise
+from dask_dml.data.ingest.columns import as_text, factorise, plain_values
 from dask_dml.data.ingest.rows import refuse_missing
+from dask_dml.errors import DataError
 
 # Random groups of rows, of which cross fitting makes its folds.
 N_GROUPS = 10
@@ -35,18 +36,35 @@ def add_moments(sums: pd.DataFrame, at: NDArray[Any], size: int) -> list[NDArray
     return [total, means, np.bincount(at, scatter + n * (mean - means[at]) ** 2, size)]
 
 
-def group_rows(index: pd.Index[Any]) -> NDArray[np.int64]:
-    """Give rows a random group by their index, which they keep if Dask joins partitions."""
-    return (pd.util.hash_array(np.asarray(index)) % N_GROUPS).astype(np.int64)
+def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
+    """Deal the rows of a partition out to groups, at random and stratified by their target.
+
+    Neither the index nor the order of the rows matters: an index may follow the categories, and
+    after a shuffle the order may differ each time that the partition is computed.
+    """
+    labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
+    if len(labels) != len(part):
+        raise DataError(
+            f"partition {number} has inconsistent numbers of samples: X has {len(part)}, y has "
+            f"{len(labels)}; take both from one frame, or partition them alike"
+        )
+    # Rows that tie in this order are equal, so it does not matter which of them gets which group.
+    order = np.lexsort((pd.util.hash_pandas_object(part, index=False).to_numpy(), labels))
+    random = np.random.default_rng(number)
+    order = order[random.permutation(len(order))]
+    order = order[np.argsort(labels[order], kind="stable")]
+    groups = np.empty(len(order), np.int64)
+    groups[order] = (np.arange(len(order)) + random.integers(N_GROUPS)) % N_GROUPS
+    return groups
 
 
-def describe_target(y: NDArray[Any], index: pd.Index[Any]) -> pd.DataFrame:
+def describe_target(y: NDArray[Any], groups: NDArray[np.int64]) -> pd.DataFrame:
     """Return the group, label and moments of each row of a target."""
     refuse_missing(y, "y")
     is_number = y.dtype.kind in "biuf"
     is_continuous = is_number and (np.any(y % 1.0) or len(pd.unique(y)) > MOST_LABELS)
     columns = {
-        "group": group_rows(index),
+        "group": groups,
         "label": None if is_continuous else pd.Categorical(y),
         "n": 1.0,
         "mean": y.astype(np.float64) if is_number else np.nan,

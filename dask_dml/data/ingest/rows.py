@@ -475,6 +475,11 @@ def compose_forms(first: Any, second: Any) -> Any:
     return partial(_apply_in_turn, first, second)
 
 
+def bind_form(function: Callable[..., Any], form: Any) -> Any:
+    """Return a function with ``form`` as its next argument; it is Delayed if that is."""
+    return (delayed(partial, pure=True) if isinstance(form, Delayed) else partial)(function, form)
+
+
 def _apply_in_turn(first: Callable[[Any], Any], second: Callable[[Any], Any], part: Any) -> Any:
     return second(first(part))
 

@@ -8,18 +8,28 @@ import pandas as pd
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sklearn.base import clone
+from sklearn.pipeline import make_pipeline
 
-from dask_dml.data.columns.summaries import learn
-from dask_dml.data.ingest.rows import FrameEncoding, unchanged
+from dask_dml.data.columns import summaries
+from dask_dml.data.columns.stand_ins import StandIn
+from dask_dml.data.columns.summaries import summarise_table
+from dask_dml.impute import SimpleImputer
+from dask_dml.preprocessing import (
+    MinMaxScaler,
+    OneHotEncoder,
+    OrdinalEncoder,
+    PolynomialFeatures,
+    StandardScaler,
+)
 
 finite = st.floats(-1e3, 1e3).map(lambda x: round(x, 3))
 
 
-def stand_in_of(values, counted=()):
+def stand_in_of(values):
     frame = pd.DataFrame({"x": values})
     parts = dd.from_pandas(frame, npartitions=2)
-    table = FrameEncoding(parts, unchanged, parts.columns, np.dtype(np.float64), 8.0)
-    return learn(table, [0], counted).stand_in
+    return StandIn.of_summary(summarise_table(parts), parts._meta, False)
 
 
 @given(
@@ -62,3 +72,40 @@ def test_numbers_that_differ_by_rounding_alone_are_constant():
     found = stand_in_of(np.append(values, np.full(10_000, values[0])))
     assert np.isfinite(found.moments()[2]).all()
     assert found.moments()[1] == pytest.approx(0.1)
+
+
+def assert_learns_as_in_memory(steps, table):
+    rows = clone(steps).fit_transform(dd.from_pandas(table, npartitions=2)).compute()
+    rows, expected = (
+        each.toarray() if hasattr(each, "toarray") else each
+        for each in (rows, steps.fit_transform(table))
+    )
+    np.testing.assert_allclose(rows, expected, atol=1e-5)
+
+
+def test_products_of_encoded_text_are_not_taken_from_the_sample():
+    words = np.random.default_rng(0).choice([*"abc"], (200, 2))
+    steps = make_pipeline(OrdinalEncoder(), PolynomialFeatures(), StandardScaler())
+    assert_learns_as_in_memory(steps, pd.DataFrame(words, columns=["a", "b"]))
+
+
+def test_values_in_single_precision_are_categories_as_they_are():
+    table = pd.DataFrame({"x": np.array([0.1, 0.7, np.nan, 0.3, 0.1], np.float32)})
+    steps = make_pipeline(SimpleImputer(strategy="median"), MinMaxScaler(), OneHotEncoder())
+    assert_learns_as_in_memory(steps, table)
+
+
+def test_columns_with_too_many_values_are_read_again(monkeypatch):
+    monkeypatch.setattr(summaries, "COUNTED_LEVELS", 20)
+    table = pd.DataFrame({"x": [*range(300), *[7] * 50, *[9] * 30, np.nan]})
+    imputing = make_pipeline(SimpleImputer(strategy="most_frequent"), StandardScaler())
+    assert_learns_as_in_memory(imputing, table)
+    encoder = OrdinalEncoder(min_frequency=9, handle_unknown="use_encoded_value", unknown_value=2)
+    assert_learns_as_in_memory(make_pipeline(encoder, StandardScaler()), table.dropna())
+
+
+def test_clipped_values_are_read_again():
+    table = pd.DataFrame({"x": np.arange(300.0)})
+    scaled = StandardScaler().fit_transform(dd.from_pandas(table, npartitions=2))
+    clipped = MinMaxScaler(clip=True).fit(pd.DataFrame({"x": [0.0, 1.0]})).transform(scaled)
+    assert StandardScaler().fit(clipped).mean_ == pytest.approx(clipped.compute()["x"].mean())

@@ -1,0 +1,188 @@
+"""Every transformer can be a branch of `ColumnTransformer`, with the results it has in memory."""
+
+from __future__ import annotations
+
+import dask.array as da
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+import sklearn.compose
+import sklearn.feature_extraction.text
+import sklearn.preprocessing
+from scipy.sparse import issparse
+from sklearn.base import clone
+from sklearn.pipeline import make_pipeline
+from support.tables import count_reads
+
+import dask_dml as dml
+from dask_dml.cluster import KMeans
+from dask_dml.compose import make_column_selector, make_column_transformer
+from dask_dml.decomposition import PCA, TruncatedSVD
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.feature_extraction.text import (
+    CountVectorizer,
+    HashingVectorizer,
+    TfidfTransformer,
+    TfidfVectorizer,
+)
+from dask_dml.impute import SimpleImputer
+from dask_dml.linear_model import LogisticRegression
+from dask_dml.preprocessing import (
+    BlockTransformer,
+    Categorizer,
+    DummyEncoder,
+    OneHotEncoder,
+    StandardScaler,
+    TableVectorizer,
+    TargetEncoder,
+)
+
+
+def make_tickets(n=120):
+    rng = np.random.default_rng(0)
+    words = rng.choice([f"word{i}" for i in range(60)], (n, 3))
+    return pd.DataFrame(
+        {
+            "message": [None if i % 11 == 0 else " ".join(row) for i, row in enumerate(words)],
+            "channel": rng.choice(["mail", "chat", "phone"], n),
+            "price": rng.normal(10, 3, n),
+            "hours": rng.exponential(2, n),
+        },
+        index=np.arange(n) // 2,
+    )
+
+
+TICKETS = make_tickets()
+NUMBERS = ["price", "hours"]
+SCALED = StandardScaler(), NUMBERS
+ENCODED = OneHotEncoder(), ["channel"]
+COLUMNS = {
+    "words and categories": make_column_transformer(
+        (TfidfVectorizer(), "message"), ENCODED, SCALED
+    ),
+    "few words": make_column_transformer((CountVectorizer(max_features=2), "message"), SCALED),
+    "hashed words": make_column_transformer(
+        (HashingVectorizer(), "message"), ("drop", ["channel"]), remainder="passthrough"
+    ),
+    "imputed text": make_column_transformer(
+        (
+            make_pipeline(
+                SimpleImputer(strategy="constant"), CountVectorizer(), TfidfTransformer()
+            ),
+            ["message"],
+        ),
+        SCALED,
+    ).set_params(transformer_weights={"pipeline": 2.0}),
+    "topics": make_column_transformer(
+        (make_pipeline(TfidfVectorizer(), TruncatedSVD(2), StandardScaler()), "message"), ENCODED
+    ),
+    "table": make_column_transformer((TableVectorizer(), ["channel", "price"]), (PCA(1), NUMBERS)),
+    "nested": make_column_transformer(
+        (
+            make_column_transformer(
+                (TfidfVectorizer(), "message"),
+                (StandardScaler(), make_column_selector(dtype_include="float")),
+            ),
+            ["message", "price"],
+        ),
+        ENCODED,
+        remainder=PCA(),
+    ),
+    "dummies and distances": make_column_transformer(
+        (make_pipeline(Categorizer(), DummyEncoder()), ["channel"]),
+        (KMeans(2, init=[[5, 1], [15, 1]], n_init=1), NUMBERS),
+    ),
+}
+SLOW = "imputed text", "topics", "dummies and distances"
+
+
+def with_empty_partition(table):
+    parts = [table.iloc[:50], table.iloc[:0], table.iloc[50:]]
+    return dd.from_map(lambda part: part, parts, meta=table.iloc[:0])
+
+
+def assert_same(rows, expected):
+    rows = rows.compute() if hasattr(rows, "compute") else rows
+    if hasattr(expected, "codes"):
+        rows, expected = rows.toarray(), expected.toarray()
+    assert issparse(rows) == issparse(expected)
+    assert rows.shape == expected.shape
+    if issparse(rows):
+        assert abs(rows - expected).max() < 1e-6
+    else:
+        np.testing.assert_allclose(np.asarray(rows, float), np.asarray(expected, float), atol=1e-6)
+    assert [*getattr(rows, "columns", ())] == [*getattr(expected, "columns", ())]
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in COLUMNS]
+)
+def test_dask_frames_give_what_the_table_in_memory_gives(name, tmp_path):
+    frame, lazy, local = with_empty_partition(TICKETS), clone(COLUMNS[name]), clone(COLUMNS[name])
+    expected = local.fit_transform(TICKETS)
+    assert_same(lazy.fit_transform(frame), expected)
+    assert lazy.sparse_output_ == local.sparse_output_
+    dml.save(lazy, tmp_path / "columns.zarr")
+    loaded = dml.load_model(tmp_path / "columns.zarr")
+    assert_same(loaded.transform(frame), expected)
+    assert_same(loaded.transform(TICKETS), expected)
+    assert_same(clone(loaded).fit_transform(TICKETS), expected)
+    if name != "hashed words":  # as in scikit-learn, they have no names
+        assert [*loaded.get_feature_names_out()] == [*local.get_feature_names_out()]
+
+
+def test_words_beside_categories_are_those_of_scikit_learn():
+    table = TICKETS.fillna("")
+    theirs = sklearn.compose.make_column_transformer(
+        (sklearn.feature_extraction.text.TfidfVectorizer(), "message"),
+        (sklearn.preprocessing.OneHotEncoder(), ["channel"]),
+        (sklearn.preprocessing.StandardScaler(), NUMBERS),
+    )
+    mine = clone(COLUMNS["words and categories"])
+    assert_same(mine.fit_transform(table), theirs.fit_transform(table))
+    assert [*mine.get_feature_names_out()] == [*theirs.get_feature_names_out()]
+    # Transformers of other libraries that were fitted in memory take one partition at a time.
+    mixed = make_column_transformer(*(each[1:] for each in theirs.transformers)).fit(table)
+    assert_same(mixed.transform(with_empty_partition(table)), theirs.transform(table))
+
+
+def test_all_branches_learn_in_one_pass():
+    frame, reads = count_reads(TICKETS.assign(late=TICKETS["hours"] > 2))
+    columns = make_column_transformer(
+        (COLUMNS["words and categories"], [*TICKETS]),
+        (TableVectorizer(), ["channel", "hours"]),
+        (TargetEncoder(), ["channel"]),
+    )
+    columns.fit(frame[[*TICKETS]], frame["late"])
+    assert sorted(reads) == [0, 1, 2, 3]
+    model = make_pipeline(columns, LogisticRegression()).fit(frame[[*TICKETS]], frame["late"])
+    assert len(reads) == 4 + 4 + 4 + 1  # one partition tells the size of sparse rows
+    assert model.score(TICKETS, TICKETS["hours"] > 2) > 0.9
+
+
+def test_columns_that_are_no_numbers_keep_their_types():
+    table = TICKETS.astype({"channel": "category"})
+    columns = make_column_transformer(SCALED, remainder="passthrough")
+    expected = columns.fit_transform(table)
+    assert expected["remainder__channel"].dtype == "category"
+    rows = columns.fit_transform(with_empty_partition(table))
+    pd.testing.assert_frame_equal(rows.compute(), expected, check_dtype=False)
+    assert [dtype.kind for dtype in rows.dtypes] == [*"ffOO"]
+    words = make_column_transformer((TfidfVectorizer(), "message"), remainder="passthrough")
+    with pytest.raises(DataError, match=r"not numeric: 'channel'"):
+        words.fit(with_empty_partition(TICKETS))
+
+
+def test_arrays_take_models_and_functions():
+    values = TICKETS[NUMBERS].to_numpy()
+    columns = make_column_transformer((PCA(1), [0, 1]), (BlockTransformer(np.log1p), [1]))
+    rows = columns.fit_transform(da.from_array(values, chunks=(50, 1)))
+    assert rows.chunks == ((50, 50, 20), (2,))
+    assert_same(rows, columns.fit_transform(values))
+
+
+def test_a_branch_that_could_not_be_loaded_is_not_saved(tmp_path):
+    columns = make_column_transformer((sklearn.preprocessing.MaxAbsScaler(), NUMBERS))
+    with pytest.raises(IncompatibleError, match="MaxAbsScaler cannot be saved"):
+        dml.save(columns.fit(TICKETS), tmp_path / "columns.zarr")
