@@ -313,7 +313,8 @@ class _Branch(NamedTuple):
         is_opened = summary is not None or isinstance(steps[0], LazyTransformer)
         X: Any = table if is_opened else self._input
         for step in steps:
-            X = step.fit_transform(X, y)
+            is_combined = hasattr(step, "fit_transform")
+            X = step.fit_transform(X, y) if is_combined else step.fit(X, y).transform(X)
             if isinstance(step, LazyTransformer):  # in memory, too, the next step gets a frame
                 X = in_container(X, table.frame, step)
         return self._features(X, X.shape[1])

@@ -158,6 +158,7 @@ def test_all_branches_learn_in_one_pass():
     assert sorted(reads) == [0, 1, 2, 3]
     model = make_pipeline(columns, LogisticRegression()).fit(frame[[*TICKETS]], frame["late"])
     assert len(reads) == 4 + 4 + 4 + 1  # one partition tells the size of sparse rows
+    assert not hasattr(model[-1], "feature_names_in_")  # sparse matrices in memory have none
     assert model.score(TICKETS, TICKETS["hours"] > 2) > 0.9
 
 

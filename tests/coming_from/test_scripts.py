@@ -15,6 +15,7 @@ SCRIPTS = sorted({*Path(__file__).parent.glob("*.py")} - {Path(__file__)})
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:OrdinalEncoder encodes all columns")  # unlike dask-ml's
 def test_a_script_runs_after_its_import_is_changed(script, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = script.read_text("utf-8").replace("dask_ml", "dask_dml")

@@ -159,7 +159,7 @@ def join_features(
         table,
         frame=joined,
         form=bind_form(partial(_as_block, columns, stack, meta.dtype), forms),
-        columns=names,
+        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,  # as in memory
         dtype=meta.dtype,
         row_nbytes=row_nbytes,
         stand_in=StandIn.side_by_side(known, names, meta.dtype) if is_known else None,
