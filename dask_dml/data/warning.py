@@ -1,7 +1,7 @@
 """Warnings of the data: each fact once for a call, from the process that made the call.
 
-Tasks on workers count the values that cannot be read. They tell the client, which warns of all
-partitions together.
+Tasks on workers note what does not match the training data. They tell the client, which warns of
+all partitions together.
 """
 
 from __future__ import annotations
@@ -10,29 +10,21 @@ import sys
 import threading
 import warnings
 import weakref
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any, TypeAlias
 from uuid import uuid4
 
 _TOPIC = "dml-unread"
 # Columns that a warning names.
 _NAMED = 20
-# Distinct values of a column that one partition tells.
-_MOST_VALUES = 1_000
 # Frames of these packages are no user's code.
 _OURS = ("dask_dml.", "sklearn.", "joblib.")
 
 
-class Unread(NamedTuple):
-    """Rows whose value in a column cannot be read, the rows of each value, and what is expected."""
-
-    n_rows: int
-    values: Mapping[str, int]
-    expected: str
-
+# Describes what is wrong with each column, given the rows and the findings of each partition.
+Judge: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
 
 # The columns that a search or a cross-validation has warned of.
 _told: ContextVar[set[str] | None] = ContextVar("told", default=None)
@@ -58,6 +50,13 @@ def warn_of_columns(facts: Mapping[str, str], title: str = "") -> None:
     _warn_of_columns(facts, title, _find_caller(), _told.get())
 
 
+def describe_columns(facts: Mapping[str, str], title: str) -> str:
+    """Write facts about columns below a title, a line for each."""
+    lines = [f"column {name!r}: {fact}" for name, fact in facts.items()]
+    more = [f"and {len(lines) - _NAMED:,} more columns"] if len(lines) > _NAMED else []
+    return "\n".join([*filter(None, [title]), *lines[:_NAMED], *more])
+
+
 def say_unread(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
     """Say why so many rows count as missing; 0 if the number of values is not known."""
     values = f"{n_values or ''} values such as {example} cannot be read or have two meanings"
@@ -67,106 +66,73 @@ def say_unread(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
     return f"{values.strip()}, so {rows}"
 
 
-class UnreadValues:
-    """Collects the values of a table that cannot be read, and warns once of each column.
+class PartitionFindings:
+    """Collects what the partitions of a table find in its columns, and gives one warning.
 
     It does so when all partitions have been encoded, or when the table is no longer used. On a
-    worker, a copy tells the original.
+    worker, a copy tells the original, so findings are plain values.
     """
 
-    def __init__(self, n_partitions: int) -> None:
-        self._call, self._findings = uuid4().hex, _Findings(n_partitions)
+    def __init__(self, n_partitions: int, judge: Judge) -> None:
+        self._call, self._findings = uuid4().hex, _Findings(n_partitions, judge)
         _open[self._call] = self
         weakref.finalize(self, self._findings.warn)
 
-    def add(self, partition: int, n_rows: int, found: Mapping[str, Unread]) -> None:
+    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
         """Add what was found in the rows of a partition, which is counted once."""
-        self._findings.add(partition, n_rows, found)
+        self._findings.add(partition, n_rows, findings)
 
     def __reduce__(self) -> Any:
         _listen()
-        return _reopen, (self._call,)
+        return _reopen, (self._call, self._findings.judge)
 
     def __dask_tokenize__(self) -> str:
         return _TOPIC  # equal rows are encoded once, although each call has its own object
 
 
-# Tables of this process whose values are being collected, and the clients that hear of these.
-_open: weakref.WeakValueDictionary[str, UnreadValues] = weakref.WeakValueDictionary()
+# Tables of this process whose findings are being collected, and the clients that hear of these.
+_open: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
 _listening: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class _Findings:
-    """Findings of `UnreadValues`, and the place of the call that they belong to."""
+    """The content of `PartitionFindings`, and the place of the call that it belongs to."""
 
-    def __init__(self, n_partitions: int) -> None:
+    def __init__(self, n_partitions: int, judge: Judge) -> None:
         self._caller, self._told = _find_caller(), _told.get()
-        self._n_partitions = n_partitions
-        self._found: dict[int, tuple[int, Mapping[str, Unread]]] = {}
+        self._n_partitions, self.judge = n_partitions, judge
+        self._parts: dict[int, tuple[int, Mapping[str, Any]]] = {}
         self._is_open, self._lock = True, threading.Lock()
 
-    def add(self, partition: int, n_rows: int, found: Mapping[str, Unread]) -> None:
+    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
         with self._lock:
-            self._found[partition] = n_rows, found
-            is_complete = len(self._found) == self._n_partitions
+            self._parts[partition] = n_rows, findings
+            is_complete = len(self._parts) == self._n_partitions
         if is_complete:
             self.warn()
 
     def warn(self) -> None:
         with self._lock:
             is_open, self._is_open = self._is_open, False
-        if not is_open:
-            return
-        parts = [*self._found.values()]
-        facts = _describe(sum(n_rows for n_rows, _ in parts), [found for _, found in parts])
-        _warn_of_columns(facts, "", self._caller, self._told)
-
-
-def warn_of_unread(n_rows: int, found: Mapping[str, Unread]) -> None:
-    """Warn of the values that cannot be read in a table of this process."""
-    if found:
-        warn_of_columns(_describe(n_rows, [found]))
-
-
-def _describe(n_rows: int, parts: list[Mapping[str, Unread]]) -> dict[str, str]:
-    facts = {}
-    for column in dict.fromkeys(name for found in parts for name in found):
-        own = [found[column] for found in parts if column in found]
-        values: Counter[str] = Counter()
-        for each in own:
-            values.update(each.values)
-        is_known = max(len(each.values) for each in own) < _MOST_VALUES
-        said = say_unread(
-            sum(each.n_rows for each in own),
-            n_rows,
-            len(values) if is_known else 0,
-            max(values, key=lambda value: (values[value], value)),
-        )
-        facts[column] = f"{said}; give {own[0].expected}"
-    return facts
-
-
-def count_values(values: Counter[str], expected: str) -> Unread:
-    """Describe values that cannot be read, given the rows of each."""
-    return Unread(values.total(), dict(values.most_common(_MOST_VALUES)), expected)
+        if is_open and self._parts:
+            _warn_of_columns(self.judge([*self._parts.values()]), "", self._caller, self._told)
 
 
 class _Copy:
-    """A copy of `UnreadValues` in another process."""
+    """A copy of `PartitionFindings` in another process."""
 
-    def __init__(self, call: str) -> None:
-        self._call = call
+    def __init__(self, call: str, judge: Judge) -> None:
+        self._call, self._judge = call, judge
 
-    def add(self, partition: int, n_rows: int, found: Mapping[str, Unread]) -> None:
+    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
         if (worker := _find_worker()) is None:
-            warn_of_unread(n_rows, found)
-            return
-        columns = {name: tuple(each) for name, each in found.items()}
-        worker.log_event(_TOPIC, (self._call, partition, n_rows, columns))
+            warn_of_columns(self._judge([(n_rows, findings)]))
+        else:
+            worker.log_event(_TOPIC, (self._call, partition, n_rows, findings))
 
 
-def _reopen(call: str) -> UnreadValues | _Copy:
-    return _open.get(call) or _Copy(call)
+def _reopen(call: str, judge: Judge) -> PartitionFindings | _Copy:
+    return _open.get(call) or _Copy(call, judge)
 
 
 def _listen() -> None:
@@ -183,9 +149,9 @@ def _listen() -> None:
 
 
 def _hear(event: tuple[float, Any]) -> None:
-    call, partition, n_rows, columns = event[1]
-    if (values := _open.get(call)) is not None:
-        values.add(partition, n_rows, {name: Unread(*each) for name, each in columns.items()})
+    call, *part = event[1]
+    if (collected := _open.get(call)) is not None:
+        collected.add(*part)
 
 
 def _find_worker() -> Any | None:
@@ -213,11 +179,8 @@ def _warn_of_columns(
     if told is not None:
         facts = {name: fact for name, fact in facts.items() if name not in told}
         told.update(facts)
-    if not facts:
-        return
-    lines = [f"column {name!r}: {fact}" for name, fact in facts.items()]
-    more = [f"and {len(lines) - _NAMED:,} more columns"] if len(lines) > _NAMED else []
-    _warn("\n".join([*filter(None, [title]), *lines[:_NAMED], *more]), caller)
+    if facts:
+        _warn(describe_columns(facts, title), caller)
 
 
 def _warn(message: str, caller: tuple[str, int]) -> None:

@@ -23,17 +23,27 @@ from dask_dml.containers import RowTransformer
 from dask_dml.data.columns.choice import Choice, Rules, choose_encoders
 from dask_dml.data.columns.encoders import (
     FEW_ROWS,
+    Encoder,
     FrameEncoder,
+    NumberEncoder,
     Pair,
     TableEncoder,
-    encode_table,
+    TimeEncoder,
 )
 from dask_dml.data.columns.pairs import choose_pairs
+from dask_dml.data.columns.schema import (
+    BatchCheck,
+    ColumnSchema,
+    encode_table,
+    learn_schema,
+    reconcile,
+)
 from dask_dml.data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml.data.columns.text import ISO
-from dask_dml.data.ingest.columns import ANY_FORM, are_named_rows, default_names
+from dask_dml.data.ingest.columns import are_named_rows, default_names
 from dask_dml.data.ingest.files import CsvOptions, find_files
 from dask_dml.data.ingest.frames import are_table_files, open_tables
+from dask_dml.data.ingest.notation import get_notations
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     FrameEncoding,
@@ -91,6 +101,12 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     splines : bool, default False
         Let the effect of a number or time change along its range. Up to 10 ranges of a number, and
         32 periods of a time, get a feature of their own, such as "age=[25, 31)".
+    on_mismatch : {"warn", "raise"}, default "warn"
+        What `transform` does if a batch does not match the training data: values cannot be read,
+        their time zone or unit is in doubt, or a column is empty or has only unseen categories.
+        The last two need at least five rows, and more if such values were common in training.
+        "warn" gives one warning for the batch. "raise" reads lazy data once more, to raise before
+        anything is predicted; unreadable values only warn in a column that had some in training.
 
     Attributes
     ----------
@@ -134,6 +150,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     for_trees: bool = False
     interactions: bool = False
     splines: bool = False
+    on_mismatch: Literal["warn", "raise"] = "warn"
 
     def fit(self, X: Any, y: Any = None) -> Self:
         """Learn the columns of a table.
@@ -164,7 +181,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
             # `fit` has warned of what it cannot read.
-            return encode_table(self._encoder, table, False, lengths)
+            return encode_table(self._encoder, table, None, lengths)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
@@ -186,16 +203,33 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         Raises
         ------
         DataError
-            If X lacks a column that was not left out.
+            If X lacks a column that was not left out, or as ``on_mismatch`` asks.
         """
         check_is_fitted(self)
-        table = _as_rows(X, self._encoder)
+        check_choice(self, "on_mismatch", "warn", "raise")
+        X = self._open_files(X) if are_table_files(X) else X
+        table = _as_rows(X)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
             raise DataError(
                 f"X has {table.shape[1]} features, but TableVectorizer is expecting "
                 f"{self.n_features_in_} features as input: give it the columns of the fit, in order"
             )
-        return encode_table(self._encoder, table, True, known_lengths(X))
+        check = BatchCheck(self._schema, self.on_mismatch == "raise")
+        if notations := get_notations(X):
+            table, check = reconcile(table, notations, self._encoder, check)
+        return encode_table(self._encoder, table, check, known_lengths(X))
+
+    def _open_files(self, source: Any) -> Any:
+        """Open files as a dask DataFrame, with the text of CSV files read as in training."""
+        encoders = self._encoder.encoders
+        options = CsvOptions(
+            as_text=[each.column for each in encoders if _reads_text(each)],
+            known_decimals={
+                e.column: e.form.decimal for e in encoders if isinstance(e, NumberEncoder)
+            },
+            warns=False,  # `transform` does, of the columns that it uses
+        )
+        return open_tables(*find_files(source, None), options)
 
     def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
         """Return the names of the features, such as "amount" or "country=NL".
@@ -251,6 +285,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         with followed(self) as call:
             if are_table_files(X):
                 call.begin("reading the files")
+                X = open_tables(*find_files(X, None), CsvOptions(warns=False))
             X, summary = (X.frame, X.stand_in) if isinstance(X, FrameEncoding) else (X, None)
             table = _as_table(X)
             names, n_columns = column_names(table), len(table.columns)
@@ -269,7 +304,9 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         rules = Rules(
             frequency, self.max_categories, self.text, self.for_trees, has_ranges, self.interactions
         )
-        self._set_choices(choose_encoders(summary, rules))
+        choices = choose_encoders(summary, rules)
+        choices, self._schema = learn_schema(choices, summary, get_notations(X))
+        self._set_choices(choices)
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
             raise DataError(
@@ -327,6 +364,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
                     f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}"
                 )
         check_choice(self, "text", "drop", "hash")
+        check_choice(self, "on_mismatch", "warn", "raise")
         for name in ("for_trees", "interactions", "splines"):
             check_choice(self, name, True, False)
         if self.for_trees and (self.interactions or self.splines):
@@ -345,6 +383,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             "feature_names": None if names is None else names.tolist(),
             "columns": [each.as_json() for each in self._choices],
             "pairs": [asdict(each) for each in self._encoder.pairs],
+            "schema": {name: asdict(each) for name, each in self._schema.items()},
         }
         return Saved({}, attributes)
 
@@ -353,6 +392,10 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         attributes = saved.attributes
         pairs = [Pair.from_json(each) for each in attributes.get("pairs", ())]
         self._set_choices([Choice.from_json(each) for each in attributes["columns"]], pairs)
+        schema = attributes.get("schema", {})
+        self._schema = {
+            name: ColumnSchema(**schema.get(name, {})) for name in self._encoder.columns
+        }
         if attributes["feature_names"] is not None:
             self.feature_names_in_ = np.asarray(attributes["feature_names"], dtype=object)
         return self
@@ -360,7 +403,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
 
 def _has_names(X: Any) -> bool:
     """Whether columns have names, and may have another order; those of arrays have none."""
-    return are_named_rows(X) or hasattr(X, "columns") or are_table_files(X)
+    return are_named_rows(X) or hasattr(X, "columns")
 
 
 def _warn_of_losses(choices: Sequence[Choice]) -> None:
@@ -378,25 +421,27 @@ def _warn_of_losses(choices: Sequence[Choice]) -> None:
     )
 
 
-def _as_rows(X: Any, encoder: TableEncoder) -> Any:
-    """Return X as a DataFrame of pandas or Dask, or few rows as lists by column.
+def _reads_text(encoder: Encoder) -> bool:
+    """Whether an encoder knows better than the reader of CSV files what its column's text means."""
+    if isinstance(encoder, NumberEncoder):
+        return bool(encoder.form.unit)
+    if isinstance(encoder, TimeEncoder):
+        return encoder.form != ISO or encoder.zone is not None
+    return True
 
-    Levels, and columns whose form the fit has learnt from text, stay text if X are CSV files. The
-    types of others follow from all of their values in the files, as in the fit.
-    """
+
+def _as_rows(X: Any) -> Any:
+    """Return X as a DataFrame of pandas or Dask, or few rows as lists by column."""
     if type(X) is dict and not any(map(np.ndim, X.values())):
         return {str(name): [value] for name, value in X.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
     if is_polars and len(X) <= FEW_ROWS:  # converting them to pandas takes a millisecond
         return X.to_dict(as_series=False)
-    forms = {each.column: getattr(each, "form", None) for each in encoder.encoders}
-    return _as_table(X, [name for name, form in forms.items() if form not in (ANY_FORM, ISO)])
+    return _as_table(X)
 
 
-def _as_table(X: Any, as_text: Sequence[str] = ()) -> Any:
-    """Return X as a DataFrame of pandas or Dask; `CsvOptions` explains ``as_text``."""
-    if are_table_files(X):  # the fit warns of columns, and `transform` of values
-        return open_tables(*find_files(X, None), CsvOptions(as_text=as_text, warns=False))
+def _as_table(X: Any) -> Any:
+    """Return X as a DataFrame of pandas or Dask."""
     rows = open_rows(X)
     if rows.dataset is not None:
         raise DataError(

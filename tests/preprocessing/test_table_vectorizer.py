@@ -106,8 +106,10 @@ def test_later_tables_may_have_other_columns_orders_and_levels(orders, model):
     expected = model.predict_proba(X)
     other = X[X.columns[::-1]].drop(columns=["currency", "order_id"]).assign(more=1)
     np.testing.assert_array_equal(model.predict_proba(other), expected)
-    new = model.predict_proba(X.assign(merchant="never seen"))
-    rare = model.predict_proba(X.assign(merchant=None))
+    with pytest.warns(UserWarning, match="'merchant': only unseen categories"):
+        new = model.predict_proba(X.assign(merchant="never seen"))
+    with pytest.warns(UserWarning, match="'merchant': empty"):
+        rare = model.predict_proba(X.assign(merchant=None))
     np.testing.assert_array_equal(new, rare)
 
 

@@ -120,6 +120,7 @@ def _choose(name: str, table: TableSummary, rules: Rules) -> Choice:
         )
         return Choice(name, None, reason)
     form = texts.find_probable_form(column.text) or ANY_FORM
+    form = texts.DURATION if column.type == "durations" else form
     numbers = table.numbers(name, form)
     unread = _find_unread(column, table.n_rows, n_given, numbers.n_finite, form)
     if unread is not None and numbers.minimum < numbers.maximum:

@@ -5,37 +5,35 @@ An encoder is plain data, which JSON can hold. Its features are ``numbers``, by 
 should have, such as "numbers like 4.50".
 
 ``encode(values, numbers, codes)`` fills the encoder's columns of the numbers, which hold 0, and of
-the codes, which hold `NO_CATEGORY`. It returns which rows count as missing. A `TableEncoder` has an
-encoder for each column of a table.
+the codes, which hold `NO_CATEGORY`. It returns which rows have no usable value: none, one that
+cannot be read, or a category without a feature. A `TableEncoder` has an encoder for each column of
+a table.
 """
 
 from __future__ import annotations
 
 import difflib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, get_args
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml.data.columns.summaries import DAY, release_unused_memory, time_parts
-from dask_dml.data.columns.text import ISO, MISSING_MARKS, NumberForm
+from dask_dml.data.columns.summaries import DAY, time_parts
+from dask_dml.data.columns.text import DURATION, ISO, MISSING_MARKS, NumberForm
 from dask_dml.data.ingest.columns import (
     ANY_FORM,
     Column,
-    is_missing_value,
     level_name,
     plain_name,
     read_codes,
     read_floats,
     read_times,
 )
-from dask_dml.data.ingest.rows import EncodedRows, FrameEncoding, is_dask_frame, map_partitions
-from dask_dml.data.warning import Unread, UnreadValues, count_values, warn_of_unread
 from dask_dml.errors import DataError
 from dask_dml.matrix.categorical import NO_CATEGORY, CategoricalBlock
 
@@ -53,8 +51,6 @@ LARGEST = 5.0
 MISSING, OTHER = "missing", "other"
 # Up to this many rows, lists of Python values are read sooner than pandas columns.
 FEW_ROWS = 16
-# Attribute of a partition with its number, for warnings.
-_NUMBER = "dml-partition"
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
@@ -140,13 +136,15 @@ class NumberEncoder:
 
     @property
     def expected(self) -> str:
+        if self.form == DURATION:
+            return "durations like '0 days 01:30:00' or '90min'"
         return f"numbers like {self.center:.2f}"
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
         found = read_floats(values, self.form)
         if self.is_plain:
             numbers[:, 0] = found
-            return np.zeros(len(found), bool)
+            return np.isnan(found)
         is_missing = ~np.isfinite(found)
         has_missing = bool(is_missing.any())
         if self.edges:  # in single precision, which later rows may have
@@ -219,7 +217,7 @@ class LevelEncoder:
             numbers[found == NO_CATEGORY] = np.nan
         else:
             codes[:, 0] = found
-        return np.zeros(len(found), bool)
+        return (found < 0) | (found >= len(self.levels))
 
 
 @dataclass(frozen=True)
@@ -327,10 +325,12 @@ class WordEncoder:
         texts = [value if isinstance(value, str) else "" for value in values]
         if texts:  # scikit-learn refuses an empty list
             numbers[:] = hashing.transform(texts).toarray()
-        return np.zeros(len(texts), bool)
+        return np.array([not text for text in texts], bool)
 
 
 Encoder: TypeAlias = NumberEncoder | LevelEncoder | TimeEncoder | WordEncoder
+# Is shown each column that is encoded, and the rows without a usable value.
+Inspector: TypeAlias = Callable[[Encoder, Column, Rows], None]
 
 
 def encoder_from_json(saved: Mapping[str, Any]) -> Encoder:
@@ -465,18 +465,17 @@ class TableEncoder:
         return pd.Index([*numbers, *categories], dtype=object)
 
     def encode(
-        self, table: pd.DataFrame | Mapping[str, list[Any]], unread: dict[str, Unread] | None
+        self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock | pd.DataFrame:
         """Encode the rows of a table in this process; see `encode_block`."""
-        return self.encode_block(table, unread)
+        return self.encode_block(table, inspect)
 
     def encode_block(
-        self, table: pd.DataFrame | Mapping[str, list[Any]], unread: dict[str, Unread] | None
+        self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock:
         """Encode the rows of a DataFrame, or of lists of values by the names of their columns.
 
-        The table may have more columns, in any order. DataError names those that it lacks. Values
-        that cannot be read are added to ``unread``, if it is given.
+        The table may have more columns, in any order. DataError names those that it lacks.
         """
         self.check_columns(table if isinstance(table, Mapping) else table.columns)
         columns: Mapping[str, Any]
@@ -496,26 +495,13 @@ class TableEncoder:
         for encoder in self.encoders:
             after_j, after_k = j + len(encoder.numbers), k + len(encoder.groups)
             values = columns[encoder.column]
-            missing = encoder.encode(values, numbers[:, j:after_j], codes[:, k:after_k])
-            if unread is not None and missing.any() and (odd := _count_unread(values, missing)):
-                unread[encoder.column] = count_values(odd, encoder.expected)
+            unusable = encoder.encode(values, numbers[:, j:after_j], codes[:, k:after_k])
+            if inspect is not None:
+                inspect(encoder, values, unusable)
             j, k = after_j, after_k
         for group, pair in enumerate(self.pairs, start=k):
             codes[:, group] = pair.encode(codes)
         return NamedBlock(numbers, codes, self.sizes, self.names)
-
-    def encode_partition(
-        self, table: pd.DataFrame, unread: UnreadValues | None
-    ) -> CategoricalBlock | NDArray[Any] | pd.DataFrame:
-        """Encode one partition of a dask DataFrame, and collect what cannot be read."""
-        release_unused_memory()
-        number, found = table.attrs.get(_NUMBER), dict[str, Unread]()
-        if unread is None or number is None:
-            rows = self.encode(table, None)
-        else:
-            rows = self.encode(table, found)
-            unread.add(number, len(table), found)
-        return rows.plain if isinstance(rows, NamedBlock) else rows
 
     def check_columns(self, found: Iterable[Any]) -> None:
         """Refuse a table that lacks columns, and say which similar one it has."""
@@ -555,11 +541,11 @@ class FrameEncoder(TableEncoder):
         ]
 
     def encode(
-        self, table: pd.DataFrame | Mapping[str, list[Any]], unread: dict[str, Unread] | None
+        self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> pd.DataFrame:
         import pandas as pd
 
-        block, n_numbers = self.encode_block(table, unread), self.n_numbers
+        block, n_numbers = self.encode_block(table, inspect), self.n_numbers
         index = None if isinstance(table, Mapping) else table.index
         numbers = pd.DataFrame(block.numbers, index, self.names[:n_numbers])
         pairs = zip(block.codes.T, self._types, strict=True)
@@ -567,54 +553,3 @@ class FrameEncoder(TableEncoder):
         levels = pd.DataFrame(dict(enumerate(columns)), index)
         levels.columns = self.names[n_numbers:]
         return pd.concat([numbers, levels], axis=1)
-
-
-def _count_unread(values: Column, missing: NDArray[np.bool_]) -> Counter[str]:
-    """Count the values that cannot be read, without those that stand for missing ones."""
-    rows = np.flatnonzero(missing)
-    if isinstance(values, list):
-        given = [values[row] for row in rows]
-    else:
-        given = values.iloc[rows].dropna().tolist()
-    return Counter(
-        repr(value) if isinstance(value, str) else str(value)
-        for value in given
-        if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS)
-    )
-
-
-def _number_partition(part: pd.DataFrame, partition_info: Any = None) -> pd.DataFrame:
-    part = part.copy(deep=False)
-    part.attrs[_NUMBER] = partition_info["number"]
-    return part
-
-
-def encode_table(
-    encoder: TableEncoder, table: Any, warns: bool, lengths: tuple[int, ...] | None = None
-) -> Any:
-    """Encode a table: at once in this process, lazily if it is a dask DataFrame.
-
-    ``lengths`` are the rows of its partitions, if they are known. If this ``warns``, one warning
-    for each column says which values cannot be read.
-    """
-    if not is_dask_frame(table):
-        found: dict[str, Unread] = {}
-        rows = encoder.encode(table, found if warns else None)
-        warn_of_unread(len(rows), found)
-        return rows
-    encoder.check_columns(table.columns)
-    table = table[[name for name in table.columns if str(name) in encoder.columns]]
-    unread = None
-    if warns:
-        unread = UnreadValues(table.npartitions)
-        table = table.map_partitions(_number_partition, meta=table._meta, enforce_metadata=False)
-    encode = partial(encoder.encode_partition, unread=unread)
-    if isinstance(encoder, FrameEncoder):
-        return map_partitions(encode, table, lengths)
-    nbytes = np.dtype(encoder.dtype).itemsize * encoder.n_numbers + 4 * len(encoder.sizes)
-    has_codes = bool(encoder.sizes)
-    return EncodedRows.of_frame(
-        FrameEncoding(
-            table, encode, encoder.names, encoder.dtype, nbytes, lengths, has_codes=has_codes
-        )
-    )

@@ -324,6 +324,8 @@ def _summarise_column(
         return found, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
     if kind == TIME:
         zone = getattr(column.dtype, "tz", None)
+        if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
+            zone = "UTC"
         found.zone = None if zone is None else str(zone)
         times = read_times(column, found.zone)
         found.times = Calendar.of_times(times)

@@ -63,7 +63,17 @@ _ISO_TIME = re.compile(
     r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?)?",
     re.ASCII,
 )
-_OFFSET = re.compile(r":.*[Z+-]")
+_OFFSET = re.compile(r":\d\d.*(Z|UTC|[+-]\d)")
+# Durations as pandas, Python and ISO 8601 write them. In ISO 8601, "P1M" is a month.
+_DURATION = re.compile(
+    r"-?\d+ days?(,? \+?\d+:\d\d:\d\d(\.\d+)?)?|-?P(\d+D)?T([\d.]+[HMS])+", re.ASCII
+)
+# Further forms, for a column that is known to hold durations: "1:30:00", "P2D", "1h 30min".
+_LOOSE_DURATION = re.compile(
+    r"-?(\d+:\d\d:\d\d(\.\d+)?|P\d+[DW]|(\d+(\.\d+)? ?(d|days?|h|hours?|m|min|minutes?|s|sec"
+    r"|seconds?|ms) ?)+)",
+    re.ASCII,
+)
 # Forms of dates besides ISO 8601, and of the time of day after them.
 _DATES = (
     "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y.%m.%d",
@@ -92,6 +102,10 @@ class NumberForm:
 
     decimal: str = "."
     unit: str = ""
+
+
+# The form of durations, which are read as seconds.
+DURATION = NumberForm("", "duration")
 
 
 @dataclass
@@ -202,6 +216,8 @@ def find_probable_form(summary: TextSummary) -> NumberForm | None:
     Where three digits follow each point and comma, commas separate thousands, and so do points if
     some numbers have none. "$1.234" alone may be either, and "1,2" may be two answers.
     """
+    if 2 * sum(n for p, n in summary.patterns.items() if _DURATION.fullmatch(p)) > summary.n_known:
+        return DURATION
     form = find_number_form(summary, share=0.5)
     if form is None:
         return None
@@ -225,6 +241,8 @@ def find_probable_form(summary: TextSummary) -> NumberForm | None:
 
 def count_numbers(summary: TextSummary, form: NumberForm) -> int:
     """Count the rows with a finite number in this form."""
+    if form == DURATION:
+        return sum(n for pattern, n in summary.patterns.items() if _is_duration(pattern))
     return sum(
         n
         for pattern, n in summary.patterns.items()
@@ -251,6 +269,8 @@ def read_numbers(text: Any, form: NumberForm, is_strict: bool = False) -> NDArra
     "0.5" is read also in a column with decimal commas, unless ``is_strict``, since it cannot be
     mistaken. "1,234" is not read if the form has no decimal mark.
     """
+    if form == DURATION:
+        return _read_durations(text)
     codes, patterns = _encode_patterns(text)
     decimals = np.array([_decimal_of(pattern, form, is_strict) for pattern in patterns] + [""])
     found = np.full(len(codes), np.nan)
@@ -260,6 +280,16 @@ def read_numbers(text: Any, form: NumberForm, is_strict: bool = False) -> NDArra
         part = text if is_read.all() else text.filter(is_read)
         found[is_read] = _parse(part, its_patterns, decimal, form.unit)
     return found
+
+
+def _is_duration(text: str) -> bool:
+    return bool(_DURATION.fullmatch(text) or _LOOSE_DURATION.fullmatch(text))
+
+
+def _read_durations(text: Any) -> NDArray[np.float64]:
+    codes, values = _factorise(text)
+    seconds = np.array([*(read_number(value, DURATION) for value in values), math.nan])
+    return seconds[codes]
 
 
 def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
@@ -283,6 +313,11 @@ def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[n
 def read_number(text: str, form: NumberForm) -> float:
     """Read one text like `read_numbers`, which takes longer for few."""
     text = text.strip()
+    if form == DURATION and _is_duration(text):
+        import pandas as pd
+
+        with suppress(ValueError, OverflowError):
+            return pd.Timedelta(re.sub("d(?![a-z])", "D", text)).total_seconds()
     decimal = "" if len(text.encode()) > LONGEST else _decimal_of(text, form)
     if not decimal:
         return math.nan
@@ -290,10 +325,20 @@ def read_number(text: str, form: NumberForm) -> float:
     return float(re.sub(rf"[^{_KEPT}{decimal}]", "", plain).replace(decimal, "."))
 
 
-def read_times(text: Any, form: str) -> Times:
+def has_offset(text: str) -> bool:
+    """Whether a time in text, or its pattern, names its offset from UTC."""
+    return _OFFSET.search(text) is not None
+
+
+def list_patterns(text: Any) -> list[str]:
+    """Return the distinct patterns of an Arrow array of strings."""
+    return _encode_patterns(text)[1]
+
+
+def read_times(text: Any, form: str, zone: str | None = None) -> Times:
     """Read an Arrow array of strings as times in microseconds, with NaT for what is none.
 
-    Times with an offset become those of UTC.
+    Times with an offset become those of the zone, by default of UTC.
     """
     import pandas as pd
     import pyarrow as pa
@@ -305,14 +350,18 @@ def read_times(text: Any, form: str) -> Times:
     fits = np.array([*map(bool, fitting), False])[codes]  # the last entry is that of null values
     if not fits.all():
         text = compute.if_else(pa.array(fits), text, None)
-    if form == ISO and not any(map(_OFFSET.search, fitting)):
+    if form == ISO and not any(map(has_offset, fitting)):
         with suppress(pa.ArrowInvalid):  # such as 2024-02-30
             quick: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
             return quick
     codes, values = _factorise(text)
     texts = pd.Series([value.strip() for value in values], dtype=object)
-    times = pd.to_datetime(texts, format=form, errors="coerce", utc=True).dt.tz_localize(None)
-    found: Times = np.append(times.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
+    times = pd.to_datetime(texts, format=form, errors="coerce", utc=True)
+    local = times.dt.tz_localize(None)
+    if zone is not None:
+        is_absolute = np.array([*map(has_offset, values)], bool)
+        local = local.mask(is_absolute, times.dt.tz_convert(zone).dt.tz_localize(None))
+    found: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
     return found[codes]
 
 

@@ -396,6 +396,8 @@ def _read_text(text: Any, form: NumberForm) -> NDArray[np.float64]:
 def _read_float(value: Any, form: NumberForm) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
+    if isinstance(value, np.timedelta64):
+        return float(value / np.timedelta64(1, "s"))
     if isinstance(value, str):
         if value in BOOLEANS or value.isdecimal():  # also 1067 as "01067"
             return float(BOOLEANS.get(value, value))
@@ -509,14 +511,14 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
     if series.dtype.kind in "iufbmM":
         return found
     is_read = np.zeros(len(series), bool)
-    if zone is None and (series.dtype != np.dtype(object) or _is_text(series)):
+    if series.dtype != np.dtype(object) or _is_text(series):
         text = as_text(series)
-        found = texts.read_times(text, form)
-        if form == ISO and np.isnat(found).sum() > text.null_count:
-            # The other values of the column may tell the day from the month.
-            form = texts.find_time_form(texts.summarise_text(text), NEARLY_ALL) or ISO
-            if form != ISO:
-                found = texts.read_times(text, form)
+        found = texts.read_times(text, form, zone)
+        if np.isnat(found).sum() > text.null_count:
+            second = ISO
+            if form == ISO:  # the other values of the column may tell the day from the month
+                form = second = texts.find_time_form(texts.summarise_text(text), NEARLY_ALL) or ISO
+            found = np.where(np.isnat(found), texts.read_times(text, second, zone), found)
         is_read = ~np.isnat(found)
     if not is_read.all():
         codes, values = factorise(series[~is_read])

@@ -277,7 +277,7 @@ def _find_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
 
 
 def read_part(
-    part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType]
+    part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType], attrs: Mapping[Any, str]
 ) -> pd.DataFrame:
     """Read some columns of a part, which may come from the names of its folders."""
     pa = arrow()
@@ -298,7 +298,9 @@ def read_part(
         name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
         for name in columns
     }
-    return pd.DataFrame(found, copy=False)
+    frame = pd.DataFrame(found, copy=False)
+    frame.attrs.update(attrs)
+    return frame
 
 
 def _read_content(part: CsvPart, stream: Any) -> bytes:

@@ -11,7 +11,7 @@ import importlib
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from os import fspath
 from pathlib import PurePosixPath
 from typing import Any, Literal, cast, get_args
@@ -25,6 +25,7 @@ import pandas as pd
 from dask_dml.data.columns import text as texts
 from dask_dml.data.columns.text import BOOLEANS, ISO, MISSING_MARKS, NumberForm, TextSummary
 from dask_dml.data.ingest.columns import NEARLY_ALL
+from dask_dml.data.ingest.notation import Notation
 from dask_dml.data.storage.places import options_of, refusals_explained
 from dask_dml.data.warning import warn_of_data
 from dask_dml.errors import IngestError
@@ -220,8 +221,9 @@ class CsvOptions:
     """The form of CSV files as far as the caller gives it; None is found out.
 
     ``levels`` are columns of categories and labels, which are no dates and never in doubt. Columns
-    ``as_text`` are not read for their types. With ``warns``, columns that are nearly numbers are
-    named.
+    ``as_text`` are not read for their types. ``known_decimals`` are the decimal marks of columns in
+    earlier files, for those whose values leave it open. With ``warns``, columns that are nearly
+    numbers are named.
     """
 
     sep: str | None = None
@@ -231,6 +233,7 @@ class CsvOptions:
     na_values: Sequence[str] = ()
     levels: Collection[str] = field(default=(), compare=False)
     as_text: Collection[str] = field(default=(), compare=False)
+    known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
 
     def __post_init__(self) -> None:
@@ -268,6 +271,7 @@ class ColumnType:
     """The type of a column in pandas, and how its text is read.
 
     ``marks`` stand for missing values. Arrow reads ``is_plain`` columns itself, which is faster.
+    ``notation`` is what a model should remember of the text.
     """
 
     dtype: Any
@@ -275,6 +279,7 @@ class ColumnType:
     number: NumberForm = field(default_factory=NumberForm)
     time: str = ISO
     is_plain: bool = False
+    notation: Notation = field(default_factory=Notation)
 
     @property
     def kind(self) -> str:
@@ -296,18 +301,43 @@ def choose_types(
     forms = {
         name: texts.find_number_form(each, decimals=decimals) for name, each in columns.items()
     }
-    is_english = are_commas_separators and not any(f and f.decimal == "," for f in forms.values())
+    for name, form in forms.items():
+        if form and not form.decimal:
+            forms[name] = replace(form, decimal=options.known_decimals.get(name, ""))
+    has_commas = any(form and form.decimal == "," for form in forms.values())
+    is_english = are_commas_separators and not has_commas
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
         found = _choose_type(summary, forms[name], marks, is_english)
         if isinstance(found, ColumnType) and not (name in levels and found.kind == "M"):
-            types[name] = found
+            # Integers beside decimal commas will have points between thousands when they grow.
+            usual = "," if has_commas and not are_commas_separators else ""
+            notation = _describe_notation(summary, found, forms[name], usual)
+            types[name] = replace(found, notation=notation)
             continue
         types[name] = ColumnType("str", missing)
         if isinstance(found, str) and found and name not in levels:
             doubts[name] = found
     return types, doubts
+
+
+def _describe_notation(
+    summary: TextSummary, chosen: ColumnType, form: NumberForm | None, usual_decimal: str
+) -> Notation:
+    """Describe the text of a column, unless it is that of plain numbers or local ISO times."""
+    known = summary.known
+    if chosen.kind == "M":
+        return Notation(time=chosen.time, has_offset=all(map(texts.has_offset, known)))
+    if form is None or chosen.kind not in "iuf":
+        return Notation()
+    marks = {"".join(sorted({*pattern} & {*".,"})) for pattern in known}
+    if marks == {""}:
+        return Notation(usual_decimal)
+    if form.decimal:
+        return Notation("" if chosen.is_plain else form.decimal)
+    factor = {".": 1e3, ",": 1e-3}.get(marks.pop()) if len(marks) == 1 else None
+    return Notation(chosen.number.decimal, is_guess=True, factor=factor)
 
 
 def _choose_type(

@@ -36,6 +36,7 @@ from dask_dml.data.ingest.files import (
     plain_suffix,
     shorten_list,
 )
+from dask_dml.data.ingest.notation import ATTRIBUTE, Notation, as_attrs
 from dask_dml.data.warning import warn_of_data
 from dask_dml.data.workers import run
 from dask_dml.errors import IngestError, StoreExistsError
@@ -82,7 +83,8 @@ def read_frame(
     column is numeric if all its values are numbers, or stand for missing ones as ``NA``, ``?`` and
     ``-`` do. Otherwise its text stays as it is written, and so do codes such as 01067. Booleans and
     dates are found in the same way; times with an offset become those of UTC. A warning names
-    columns that are nearly numbers or dates.
+    columns that are nearly numbers or dates. ``attrs`` of the frame record decimal marks and date
+    formats, so that a `TableVectorizer` fitted on it reads later files in the same way.
 
     Parameters
     ----------
@@ -168,10 +170,11 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> Any:
     text = ColumnType("str", options.missing)
     form = NumberForm(options.decimals[0])
     marks, is_plain = options.missing | MISSING_MARKS, form.decimal == "."
+    notation = Notation("" if is_plain else form.decimal)
     types = {
         name: text
         if ColumnType(wanted).kind == "O"
-        else ColumnType(wanted, marks, form, is_plain=is_plain)
+        else ColumnType(wanted, marks, form, is_plain=is_plain, notation=notation)
         for name, wanted in given.items()
     }
     if len(types) < len(names):
@@ -180,7 +183,9 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> Any:
     else:
         parts = [part for head in heads for part in csv_files.split_file(head)]
     meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
-    frame = dd.from_map(csv_files.read_part, parts, columns=names, types=types, meta=meta)
+    meta.attrs.update(as_attrs({name: each.notation for name, each in types.items()}))
+    read = csv_files.read_part
+    frame = dd.from_map(read, parts, columns=names, types=types, attrs=meta.attrs, meta=meta)
     others = {
         name: wanted
         for name, wanted in given.items()
@@ -219,12 +224,13 @@ class _ParquetSchema:
 
     ``types`` is a pyarrow.Schema that holds the values of all files, and some are missing in the
     columns ``with_gaps``. ``index`` is the column that pandas wrote as the index, or the start and
-    step of the numbers in it.
+    step of the numbers in it. ``attrs`` has the notation of the CSV files that the rows came from.
     """
 
     types: Any
     with_gaps: frozenset[str]
     index: Any
+    attrs: Mapping[str, str]
 
     @property
     def columns(self) -> list[str]:
@@ -247,7 +253,7 @@ def _open_parquet(files: Sequence[File]) -> Any:
             "Write it with the same type in all files"
         ) from error
     with_gaps = frozenset().union(*(each.with_gaps for each in schemas))
-    schema = _ParquetSchema(types, with_gaps, schemas[0].index)
+    schema = _ParquetSchema(types, with_gaps, schemas[0].index, schemas[0].attrs)
     options = CsvOptions(decimal=".")
     in_folders = {
         name: reduce(add, (_summarise_folder(file, name, options.missing) for file in files))
@@ -282,9 +288,13 @@ def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
         for column in map(group.column, range(group.num_columns))
         if column.statistics is None or column.statistics.null_count != 0
     }
-    index = json.loads((schema.metadata or {}).get(b"pandas", "{}")).get("index_columns", ())
+    of_pandas = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
+    index = of_pandas.get("index_columns", ())
+    attrs = {
+        name: text for name, text in of_pandas.get("attributes", {}).items() if name == ATTRIBUTE
+    }
     return parts, _ParquetSchema(
-        schema.remove_metadata(), frozenset(with_gaps), index[0] if len(index) == 1 else None
+        schema.remove_metadata(), frozenset(with_gaps), index[0] if len(index) == 1 else None, attrs
     )
 
 
@@ -324,6 +334,7 @@ def _read_parquet(
         first = index["start"] + first_row * index["step"]
         stop = first + len(frame) * index["step"]
         frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
+    frame.attrs.update(schema.attrs)
     return frame[list(columns)]
 
 

@@ -26,8 +26,8 @@ from dask_dml.data.columns.encoders import (
     LevelEncoder,
     NumberEncoder,
     TableEncoder,
-    encode_table,
 )
+from dask_dml.data.columns.schema import encode_table
 from dask_dml.data.columns.summaries import (
     ColumnSummary,
     TableSummary,
@@ -267,7 +267,7 @@ def _ingest_frame(
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
     at = find_place(store, place.pop("storage_options"))
     try:
-        X = encode_table(encoder, table, False, lengths)
+        X = encode_table(encoder, table, None, lengths)
         arrays = lazy_arrays(X=X, **{key: table[name] for key, name in beside.items()})
         arrays = dict(zip(arrays, find_chunk_sizes(*arrays.values()), strict=True))
         rows = InputRows(arrays.pop("X"), [*X.columns], arrays, target, is_local, categories)
