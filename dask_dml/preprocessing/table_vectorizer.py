@@ -74,7 +74,9 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     - Text, booleans and categories become one feature for each level. Rare levels, and new ones in
       later tables, count as "other", and missing values are a level of their own.
     - Dates and times, also as text like 2024-12-31 or 31.12.2024, become year, month, weekday,
-      hour, and the days since the first.
+      hour and day of the month. Outside the training period, weekdays apply if it covers a week,
+      months if it covers a year, and a trend if it covers two years. A date that advances with
+      another one, like delivery with order, becomes the interval between them.
     - Ids, free text, and columns with only one value are left out.
 
     With ``for_trees=True`` the result is a DataFrame, which estimators of trees take, also those of

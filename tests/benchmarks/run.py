@@ -20,6 +20,7 @@ from functools import partial
 import components
 import costs
 import dashboard
+import dates
 import groups
 import growth
 import layouts
@@ -63,6 +64,7 @@ def main() -> int:
         tree_workers,
         components,
         reports,
+        dates,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}

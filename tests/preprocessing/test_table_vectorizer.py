@@ -84,7 +84,7 @@ def test_names_speak_of_columns_and_levels(model):
     for name in (
         "amount", "amount: logarithm", "is_gift", "country=NL", "country=missing", "merchant=m1",
         "merchant=other", "height=missing", "items=3", "ordered_at: month=12",
-        "ordered_at: weekday=Monday", "ordered_at: hour=7", "ordered_at: days since 2023-05-01",
+        "ordered_at: weekday=Monday", "ordered_at: hour=7", "ordered_at: day of month",
     ):  # fmt: skip
         assert name in names
     assert model[1].feature_names_in_.tolist() == names

@@ -8,11 +8,13 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
+import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml.data.columns import encoders
 from dask_dml.data.columns import text as texts
-from dask_dml.data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder
+from dask_dml.data.columns.dates import DAY_OF_MONTH, TrainingPeriod
+from dask_dml.data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml.data.columns.summaries import Calendar, ColumnSummary, TableSummary
 from dask_dml.data.columns.text import ISO, MISSING_MARKS, NumberForm
 from dask_dml.data.ingest.columns import ANY_FORM, NEARLY_ALL, as_text, read_floats
@@ -29,9 +31,12 @@ _FEW_NUMBERS = 10
 # Distinct texts of which some may be the same number, such as "1" and "1.0".
 _FEW_TEXTS = 100
 _HASHED_WIDTH = 128
+_SECOND = 1 / 86_400  # in days
 # Ranges of a number and periods of a time that have a feature of their own, if asked for; each has
 # at least so many times the rows that a level needs.
 _RANGES, _PERIODS, _RANGE_ROWS = 10, 32, 10
+# From this correlation on, two columns of times advance together, like order and delivery.
+_TOGETHER = 0.5
 # Number columns whose missing values have a feature of their own. Beyond that, wide tables would
 # take twice the memory.
 _MARKED_COLUMNS = 100
@@ -82,7 +87,7 @@ def choose_encoders(table: TableSummary, rules: Rules) -> list[Choice]:
 
     Missing numbers have a feature only in the columns that have most of them.
     """
-    choices = [_choose(name, table, rules) for name in table.columns]
+    choices = _relate_times([_choose(name, table, rules) for name in table.columns], table)
     marked = {
         each.column: table.numbers(each.column, each.encoder.form).n_finite
         for each in choices
@@ -189,23 +194,69 @@ def _choose_time(
     parts = {part: sorted(values) for part, values in times.parts.items() if len(values) > 1}
     center = np.floor(days.minimum) if is_plain else days.mean
     periods = _find_periods(days, rules) if rules.splines else []
-    encoder = encoders.TimeEncoder(
+    training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
+    encoder = TimeEncoder(
         name,
         column.zone,
         first,
         center,
-        days.deviation,
-        parts,
+        days.deviation or days.maximum - days.minimum,  # a sample may have one time only
+        {part: values for part, values in parts.items() if part != DAY_OF_MONTH},
         n_missing > 0,
         form,
         is_plain,
         periods,
+        slopes=training.choose_slopes(parts, bool(periods)),
+        training=None if is_plain else training,
     )
     last = np.datetime64(int(np.floor(days.maximum)), "D")
     reason = f"times from {first} to {last}"
     if periods:
         reason += f", in {len(periods)} periods of {periods[1]} days"
+    if not (is_plain or training.repeats("month")):
+        reason += "; too short to extrapolate seasons or a trend"
     return Choice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+
+
+def _relate_times(choices: list[Choice], table: TableSummary) -> list[Choice]:
+    """Encode times that advance with those of another column by the interval between them.
+
+    Their own years and months would say nearly the same, and end on another day. The column that
+    keeps these is the one with the fewest missing values, and then with the shortest period.
+    """
+    by_column = {each.column: each for each in choices}
+    times = [
+        (table.columns[each.column].n_missing, own.training.n_days, j, own, own.training)
+        for j, each in enumerate(choices)
+        if isinstance(own := each.encoder, TimeEncoder) and own.training
+    ]
+    if len(times) < 2:
+        return choices
+    starts: dict[str, NDArray[np.float64]] = {}
+    for *_, encoder, training in sorted(times):
+        name, days = encoder.column, table.sampled_days(encoder.column, encoder.form)
+        start = next((each for each in starts if _advance_together(starts[each], days)), None)
+        if start is None:
+            starts[name] = days
+            continue
+        lengths = days - starts[start]
+        center, scale = float(np.nanmean(lengths)), float(np.nanstd(lengths))
+        encoder = replace(
+            encoder,
+            parts=training.choose_cycles(encoder.parts),
+            periods=(),
+            slopes=(),
+            interval=encoders.Interval(start, center, scale if scale > _SECOND else 1.0),
+        )
+        reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
+        by_column[name] = replace(by_column[name], encoder=encoder, reason=reason)
+    return [*by_column.values()]
+
+
+def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
+    """Whether two samples of days are correlated; by ranks, since placeholder dates are common."""
+    both = pd.DataFrame({"first": first, "second": second}).dropna()
+    return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _TOGETHER)
 
 
 def _find_periods(days: ColumnStatistics, rules: Rules) -> list[int]:

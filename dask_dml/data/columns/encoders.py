@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml.data.columns.summaries import DAY, time_parts
+from dask_dml.data.columns import dates
+from dask_dml.data.columns.dates import DAY_OF_MONTH, DAYS, TREND, TrainingPeriod
 from dask_dml.data.columns.text import DURATION, ISO, MISSING_MARKS, NumberForm
 from dask_dml.data.ingest.columns import (
     ANY_FORM,
@@ -51,6 +52,8 @@ LARGEST = 5.0
 MISSING, OTHER = "missing", "other"
 # Up to this many rows, lists of Python values are read sooner than pandas columns.
 FEW_ROWS = 16
+# Mean and deviation of the day of the month.
+_MEAN_DAY, _DAY_DEVIATION = 15.7, 8.8
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
@@ -221,13 +224,27 @@ class LevelEncoder:
 
 
 @dataclass(frozen=True)
+class Interval:
+    """The days since the time in the column ``start``, scaled to mean 0 and deviation 1."""
+
+    start: str
+    center: float
+    scale: float
+
+    def __call__(self, start: dates.Times, end: dates.Times) -> NDArray[np.float64]:
+        """Return the scaled days between times; 0 if one is missing."""
+        return np.nan_to_num((dates.as_days(end) - dates.as_days(start) - self.center) / self.scale)
+
+
+@dataclass(frozen=True)
 class TimeEncoder:
-    """Days since the first time, scaled like a number, and codes of the parts of the date.
+    """Codes of the parts of a time, and numbers that are named in ``slopes``; see `dates`.
 
     ``parts`` has the years, months, weekdays and hours that have a category, and ``form`` is that
     of text. Each of the ``periods``, which begin so many days after the first and are equally long,
-    may have one, too; times outside of them have none. If the encoder ``is_plain``, the parts are
-    numbers, days are not scaled, and missing times are NaN.
+    may have one, too. Outside the ``training`` period, only features that it can identify have a
+    value; without one, all do. ``center`` and ``scale`` are the mean and deviation of the days. If
+    the encoder ``is_plain``, the parts are numbers, days are not scaled, and missing times are NaN.
     """
 
     column: str
@@ -240,6 +257,9 @@ class TimeEncoder:
     form: str = ISO
     is_plain: bool = False
     periods: Sequence[int] = ()
+    slopes: Sequence[str] = (DAYS,)
+    training: TrainingPeriod | None = None
+    interval: Interval | None = None
 
     kind: ClassVar[str] = "time"
 
@@ -247,7 +267,9 @@ class TimeEncoder:
     def numbers(self) -> Sequence[str]:
         if self.is_plain:  # LightGBM refuses names with a colon
             return [f"{self.column}.{part}" for part in (*self.parts, "days")]
-        return (f"{self.column}: days since {self.first}",)
+        names = [f"days since {self.first}" if each == DAYS else each for each in self.slopes]
+        names += [f"days after {self.interval.start}"] if self.interval else []
+        return [f"{self.column}: {name}" for name in names]
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
@@ -257,7 +279,7 @@ class TimeEncoder:
         found = [
             [f"{label}={name}" for name in names] for label, names in orders[: len(self.parts)]
         ]
-        found += [name_ranges(label, dates[1:]) for label, dates in orders[len(self.parts) :]]
+        found += [name_ranges(label, days[1:]) for label, days in orders[len(self.parts) :]]
         return [*found, [f"{self.column}={MISSING}"]] if self.has_missing else found
 
     @property
@@ -268,8 +290,8 @@ class TimeEncoder:
             for part, own in self.parts.items()
         ]
         if self.periods:
-            dates = np.datetime64(self.first, "D") + np.array(self.periods)
-            found.append((self.column, dates.astype(str).tolist()))
+            starts = np.datetime64(self.first, "D") + np.array(self.periods)
+            found.append((self.column, starts.astype(str).tolist()))
         return found
 
     @property
@@ -277,26 +299,41 @@ class TimeEncoder:
         first = np.datetime64(self.first, "D").item()
         return f"times like {first.strftime('%Y-%m-%d' if self.form == ISO else self.form)}"
 
+    def read(self, values: Column) -> dates.Times:
+        """Read local times; what is no time becomes NaT."""
+        return read_times(values, self.zone, self.form)
+
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
-        times = read_times(values, self.zone, self.form)
-        missing = np.isnat(times)
-        times = np.where(missing, np.datetime64(0, "us"), times)
-        days = times.astype(np.int64) / (DAY / np.timedelta64(1, "us"))
-        found = time_parts(times)
+        times = self.read(values)
+        missing, days = np.isnat(times), dates.as_days(times)
+        parts = dates.time_parts(np.where(missing, np.datetime64(0, "us"), times))
         if self.is_plain:
             for j, part in enumerate(self.parts):
-                numbers[:, j] = found[part]
+                numbers[:, j] = parts[part]
             numbers[:, -1] = days - self.center
             numbers[missing] = np.nan
             return missing
-        numbers[:, 0] = np.where(missing, 0.0, (days - self.center) / self.scale)
+        inside = days if self.training is None else self.training.counterparts(days)
+        is_unknown = np.isnan(inside)
+        for j, slope in enumerate(self.slopes):
+            if slope == DAYS:
+                scaled = (inside - self.center) / self.scale
+            elif slope == TREND:
+                # A penalty shares the trend between this number and the categories of the years.
+                # With a deviation of 2, the number gets about nine tenths of it.
+                years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
+                scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
+            else:
+                scaled = (parts[DAY_OF_MONTH] - _MEAN_DAY) / _DAY_DEVIATION
+            numbers[:, j] = np.where(is_unknown if slope == DAYS else missing, 0.0, scaled)
+        cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
         for group, (part, values_of_fit) in enumerate(self.parts.items()):
-            at = _find_sorted(np.array(values_of_fit), found[part])
-            codes[:, group] = np.where(missing, NO_CATEGORY, at)
+            own = dates.years_of(np.nan_to_num(inside)) if part == "year" else parts[part]
+            at = _find_sorted(np.array(values_of_fit), own)
+            codes[:, group] = np.where(missing if part in cycles else is_unknown, NO_CATEGORY, at)
         if self.periods:
-            since = days - np.datetime64(self.first, "D").astype(int)
-            at = since // self.periods[1]
-            is_known = ~missing & (at >= 0) & (at < len(self.periods))
+            at = (inside - np.datetime64(self.first, "D").astype(int)) // self.periods[1]
+            is_known = (at >= 0) & (at < len(self.periods))
             codes[:, len(self.parts)] = np.where(is_known, at, NO_CATEGORY)
         if self.has_missing:
             codes[missing, -1] = 0
@@ -341,6 +378,9 @@ def encoder_from_json(saved: Mapping[str, Any]) -> Encoder:
     if cls is NumberEncoder:
         fields["form"] = NumberForm(**fields["form"])
         fields["logarithm"] = fields["logarithm"] and Logarithm(**fields["logarithm"])
+    for name, part in (("training", TrainingPeriod), ("interval", Interval)):
+        if fields.get(name):
+            fields[name] = part(**fields[name])
     encoder: Encoder = cls(**fields)
     return encoder
 
@@ -441,6 +481,11 @@ class TableEncoder:
         return dict.fromkeys(encoder.column for encoder in self.encoders)
 
     @cached_property
+    def times(self) -> dict[str, TimeEncoder]:
+        """The encoders of times, by their columns."""
+        return {each.column: each for each in self.encoders if isinstance(each, TimeEncoder)}
+
+    @cached_property
     def sizes(self) -> tuple[int, ...]:
         """Categories of each column of codes."""
         return tuple(map(len, self._groups))
@@ -498,6 +543,9 @@ class TableEncoder:
             unusable = encoder.encode(values, numbers[:, j:after_j], codes[:, k:after_k])
             if inspect is not None:
                 inspect(encoder, values, unusable)
+            if isinstance(encoder, TimeEncoder) and (interval := encoder.interval):
+                start = self.times[interval.start].read(columns[interval.start])
+                numbers[:, after_j - 1] = interval(start, encoder.read(values))
             j, k = after_j, after_k
         for group, pair in enumerate(self.pairs, start=k):
             codes[:, group] = pair.encode(codes)

@@ -18,8 +18,7 @@ from scipy.special import expit, logit
 
 from dask_dml.arrays import Array
 from dask_dml.data.columns.choice import spread_levels
-from dask_dml.data.columns.encoders import Pair, Side, TableEncoder, TimeEncoder, name_ranges
-from dask_dml.matrix.categorical import CategoricalBlock
+from dask_dml.data.columns.encoders import Pair, Side, TableEncoder, name_ranges
 
 # Pairs that are chosen, and the columns of codes that may be in one: those with the most effect.
 _MOST_PAIRS, _MOST_COLUMNS = 20, 40
@@ -49,7 +48,7 @@ def choose_pairs(encoder: TableEncoder, drawn: pd.DataFrame, min_frequency: int)
     largest = np.sort(np.argsort(-effects, kind="stable")[:_MOST_COLUMNS])
     sides = _make_sides(encoder, codes)
     coarse = {j: [np.array(side.places)[codes[j]] for side in sides[j]] for j in largest.tolist()}
-    halves = _split_rows(encoder, block)
+    halves = _split_rows(encoder, drawn)
     judged = []
     for i, j in combinations(coarse, 2):
         for k in range(len(_RANGES)):
@@ -71,19 +70,16 @@ def choose_pairs(encoder: TableEncoder, drawn: pd.DataFrame, min_frequency: int)
     return [pair for pair in found.values() if pair.cells]
 
 
-def _split_rows(encoder: TableEncoder, block: CategoricalBlock) -> NDArray[np.int_]:
+def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
     """Split the rows into halves of several blocks each, in the order of the first time column.
 
     Neighbours, such as the rows of a day, have more in common than their columns say.
     """
-    order, at = np.arange(len(block)), 0
-    for each in encoder.encoders:
-        if isinstance(each, TimeEncoder):
-            order = np.argsort(block.numbers[:, at], kind="stable")
-            break
-        at += len(each.numbers)
-    halves = np.empty(len(block), int)
-    halves[order] = np.arange(len(block)) * _BLOCKS // len(block) % 2
+    order = np.arange(len(rows))
+    if time := next(iter(encoder.times.values()), None):
+        order = np.argsort(time.read(rows.rename(columns=str)[time.column]), kind="stable")
+    halves = np.empty(len(rows), int)
+    halves[order] = np.arange(len(rows)) * _BLOCKS // len(rows) % 2
     return halves
 
 

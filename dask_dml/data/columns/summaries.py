@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from dask_dml.data.columns import targets
 from dask_dml.data.columns import text as texts
+from dask_dml.data.columns.dates import as_days, time_parts
 from dask_dml.data.columns.text import ISO, NumberForm, TextSummary
 from dask_dml.data.ingest.columns import (
     ANY_FORM,
@@ -51,7 +52,6 @@ COUNTED_LEVELS = 50_000
 _FEW_ROWS = 1000
 # Distinct numbers that are counted as levels too, in case they are codes.
 _COUNTED_NUMBERS = 100
-DAY = np.timedelta64(1, "D")
 _NO_ROWS = ColumnStatistics()
 # The type of sampled text. Objects would take four times the memory.
 _TEXT = np.dtypes.StringDType(na_object=None)
@@ -59,7 +59,7 @@ _TEXT = np.dtypes.StringDType(na_object=None)
 
 @dataclass(frozen=True)
 class Calendar:
-    """Times in days since 1970, and the years, months, weekdays and hours among them."""
+    """Times in days since 1970, and the values that each of their `time_parts` takes."""
 
     days: ColumnStatistics = _NO_ROWS
     parts: dict[str, set[int]] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class Calendar:
     def of_times(cls, times: NDArray[np.datetime64]) -> Calendar:
         """Summarise times; missing ones are left out."""
         times = times[~np.isnat(times)]
-        days = value_statistics(times.astype(np.int64) / (DAY / np.timedelta64(1, "us")))
+        days = value_statistics(as_days(times))
         parts = time_parts(times).items()
         return cls(days, {name: set(np.unique(values).tolist()) for name, values in parts})
 
@@ -186,8 +186,19 @@ class TableSummary:
         n_in_text = sum(column.text.times[each] for each in {form, ISO})
         if not n_in_text:
             return column.times
-        found = Calendar.of_times(read_times(_as_series(self.sample[name]), column.zone, form))
-        return replace(found, days=_scale(found.days, column.times.days.n_finite + n_in_text))
+        # Times outside the range are encoded as the future, so it must cover all training rows.
+        ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
+        values = _join(self.sample[name], np.array(ends, _TEXT))
+        times = read_times(_as_series(values), column.zone, form)
+        sampled = Calendar.of_times(times[: len(self.ranks)])
+        whole = Calendar.of_times(times) + column.times
+        days = _scale(sampled.days, column.times.days.n_finite + n_in_text)
+        days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
+        return Calendar(days, whole.parts)
+
+    def sampled_days(self, name: str, form: str) -> NDArray[np.float64]:
+        """Return the times of a column in the sampled rows as days, with NaN for other values."""
+        return as_days(read_times(_as_series(self.sample[name]), self.columns[name].zone, form))
 
 
 def _scale(sample: ColumnStatistics, n: int) -> ColumnStatistics:
@@ -359,15 +370,3 @@ def _count_levels(found: ColumnSummary, column: pd.Series[Any]) -> tuple[Any, ND
     found.n_uncounted = int(counts.sum()) - found.levels.total()
     found.n_words = sum(n * len(name.split()) for name, n in found.levels.items())
     return text, counts
-
-
-def time_parts(times: NDArray[np.datetime64]) -> dict[str, NDArray[np.int64]]:
-    """Return year, month from 1, weekday from 0 for Monday, and hour."""
-    days = times.astype("M8[D]")
-    months = times.astype("M8[M]").astype(np.int64)
-    return {
-        "year": times.astype("M8[Y]").astype(np.int64) + 1970,
-        "month": months % 12 + 1,
-        "weekday": (days.astype(np.int64) + 3) % 7,  # day 0 was a Thursday
-        "hour": (times - days).astype("m8[h]").astype(np.int64),
-    }

@@ -113,13 +113,15 @@ class TextSummary:
     """Rows of each pattern of text, without white space around it, and an example of each.
 
     ``n_uncounted`` rows have other patterns. ``times`` has the rows that each form of time reads,
-    such as "%d.%m.%Y" or "ISO8601". ``+`` adds the rows after these.
+    such as "%d.%m.%Y" or "ISO8601", and ``ends`` the first and the last of these times, in
+    microseconds and as text. ``+`` adds the rows after these.
     """
 
     patterns: Counter[str] = field(default_factory=Counter)
     examples: dict[str, str] = field(default_factory=dict)
     n_uncounted: int = 0
     times: Counter[str] = field(default_factory=Counter)
+    ends: dict[str, list[tuple[int, str]]] = field(default_factory=dict)
 
     @property
     def known(self) -> Counter[str]:
@@ -137,11 +139,13 @@ class TextSummary:
         kept = sorted(patterns, key=lambda each: (-patterns[each], each))[:_COUNTED_PATTERNS]
         counted = Counter({pattern: patterns[pattern] for pattern in kept})
         examples = other.examples | self.examples
+        ends = {f: self.ends.get(f, []) + other.ends.get(f, []) for f in self.ends | other.ends}
         return TextSummary(
             counted,
             {pattern: examples[pattern] for pattern in counted},
             self.n_uncounted + other.n_uncounted + patterns.total() - counted.total(),
             self.times + other.times,
+            {form: [min(own), max(own)] for form, own in ends.items()},
         )
 
 
@@ -165,14 +169,16 @@ def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
         pattern = patterns[at].strip()
         found[pattern] += int(counts[at])
         examples.setdefault(pattern, text[int(first[at])].as_py()[:LONGEST].strip())
-    times = Counter(
-        {
-            form: int(np.bincount(~np.isnat(read_times(text, form)), rows, 2)[1])
-            for form, regex in _time_patterns().items()
-            if any(map(regex.fullmatch, found))
-        }
-    )
-    return TextSummary(found, examples, int(counts.sum()) - found.total(), times)
+    times, ends = Counter[str](), {}
+    for form, regex in _time_patterns().items():
+        if any(map(regex.fullmatch, found)):
+            read = read_times(text, form)
+            known = np.flatnonzero(~np.isnat(read) & (codes >= 0))
+            times[form] = len(known) if rows is None else int(rows[known].sum())
+            if len(known):
+                extremes = known[[read[known].argmin(), read[known].argmax()]].tolist()
+                ends[form] = [(int(read[at].astype(np.int64)), text[at].as_py()) for at in extremes]
+    return TextSummary(found, examples, int(counts.sum()) - found.total(), times, ends)
 
 
 def find_number_form(

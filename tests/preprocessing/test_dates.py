@@ -1,0 +1,92 @@
+"""Calendar features extrapolate only what the training period can identify."""
+
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.linear_model import Ridge
+from sklearn.pipeline import make_pipeline
+
+import dask_dml as dml
+from dask_dml.data.columns.encoders import encoder_from_json
+from dask_dml.preprocessing import TableVectorizer
+
+
+def daily(first, last, n_rows=10):
+    return pd.DataFrame({"day": pd.date_range(first, last).repeat(n_rows)})
+
+
+def forecast(table, y, cut_off, **options):
+    """Return the errors of the predictions from a cut-off on."""
+    past = table["day"] < cut_off
+    model = make_pipeline(TableVectorizer(**options), Ridge()).fit(table[past], y[past])
+    return model.predict(table[~past]) - y[~past]
+
+
+@pytest.mark.parametrize("options", [{}, {"splines": True}, {"interactions": True}])
+@pytest.mark.parametrize(
+    "cut_off", ["2021-02-01", "2021-08-01", "2021-08-17", "2022-01-01", "2022-06-10", "2024-01-01"]
+)
+def test_a_pattern_within_months_makes_no_jump_after_the_cut_off(cut_off, options):
+    table = daily("2021-01-01", pd.Timestamp(cut_off) + pd.Timedelta(days=90))
+    sales = 100.0 + 20.0 * (table["day"].dt.day <= 7)
+    assert abs(forecast(table, sales, cut_off, **options).mean()) < 5.0
+
+
+@pytest.mark.parametrize("cut_off", ["2024-01-01", "2024-05-20"])
+def test_seasons_and_growth_of_several_years_go_on(cut_off):
+    table = daily("2021-01-01", "2025-03-01")
+    years = (table["day"] - table["day"].min()).dt.days / 365.25
+    sales = 10.0 * years + 30.0 * (table["day"].dt.month == 12)
+    assert forecast(table, sales, cut_off).abs().max() < 2.0
+
+
+def test_a_few_odd_days_at_the_end_do_not_become_the_rest_of_their_month():
+    table = daily("2021-01-01", "2021-08-31")
+    weekend = 50.0 * (table["day"].dt.day_of_week >= 5)
+    storm = 40.0 * table["day"].between("2021-08-01", "2021-08-02")
+    assert forecast(table, weekend + storm, "2021-08-03").abs().max() < 8.0
+
+
+def test_a_later_year_follows_the_same_dates_of_the_last_one():
+    vectorizer = TableVectorizer().fit(daily("2020-01-01", "2023-03-10"))
+    days = pd.to_datetime(["2023-03-20", "2024-03-10", "2024-03-11", "2031-01-01", "2019-12-01"])
+    features = np.asarray(vectorizer.transform(pd.DataFrame({"day": days})))
+    years = pd.DataFrame(features, columns=vectorizer.get_feature_names_out()).filter(like="year=")
+    assert years.idxmax(axis=1).str[-4:].tolist() == ["2022", "2023", "2022", "2023", "2020"]
+
+
+@pytest.mark.parametrize("last", ["2021-01-20", "2021-07-31", "2022-05-31", "2024-12-31"])
+def test_a_trend_within_the_training_period_is_fitted(last):
+    table = daily("2021-01-01", last, n_rows=50)
+    y = (table["day"] - table["day"].min()).dt.days
+    assert make_pipeline(TableVectorizer(), Ridge()).fit(table, y).score(table, y) > 0.999
+
+
+@pytest.mark.parametrize("cut_off", ["2021-06-15", "2023-07-01"])
+def test_the_interval_between_two_dates_counts_after_the_cut_off(cut_off, tmp_path):
+    table = daily("2021-01-01", pd.Timestamp(cut_off) + pd.Timedelta(days=60))
+    waited = np.random.default_rng(0).integers(0, 30, len(table))
+    table.insert(0, "delivered", table["day"] + pd.to_timedelta(waited, "D"))
+    assert forecast(table, pd.Series(waited), cut_off).abs().max() < 0.2
+    vectorizer = TableVectorizer().fit(table)
+    assert "delivered: days after day" in vectorizer.get_feature_names_out()
+    dml.save(vectorizer, tmp_path / "saved.zarr")
+    later = table[-3:] + pd.Timedelta(days=500)
+    loaded = dml.load_model(tmp_path / "saved.zarr")
+    np.testing.assert_array_equal(loaded.transform(later), vectorizer.transform(later))
+
+
+def test_the_period_of_text_covers_rows_that_are_not_sampled(monkeypatch):
+    monkeypatch.setattr("dask_dml.data.columns.summaries._MOST_ROWS", 50)
+    table = daily("2021-01-01", "2021-07-01", n_rows=5)
+    text = dd.from_pandas(table.assign(day=table["day"].dt.strftime("%d.%m.%Y")), npartitions=3)
+    assert "2021-01-01 to 2021-07-01" in TableVectorizer().fit(text).describe()["reason"]["day"]
+
+
+def test_an_encoder_saved_without_its_period_counts_days_as_it_did():
+    fields = {"column": "day", "zone": None, "first": "1970-01-01", "center": 5.0, "scale": 2.0}
+    encoder = encoder_from_json({"kind": "time", "parts": {"month": [1, 2]}, **fields})
+    numbers, codes = np.zeros((1, 1)), np.full((1, 1), -1, np.int32)
+    encoder.encode(["1971-02-01"], numbers, codes)
+    assert (numbers.item(), codes.item()) == ((396 - 5.0) / 2.0, 1)
