@@ -6,6 +6,7 @@ The result of a frame is a frame of the same library, with its index, and lazy i
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -17,7 +18,7 @@ from sklearn.base import TransformerMixin
 from sklearn.utils._set_output import ADAPTERS_MANAGER, _get_output_config
 
 from dask_dml.data.ingest.columns import as_pandas
-from dask_dml.data.ingest.rows import EncodedRows, is_dask_frame, is_frame
+from dask_dml.data.ingest.rows import EncodedRows, is_dask_frame, is_frame, is_of_frame
 from dask_dml.matrix.categorical import CategoricalBlock
 
 
@@ -69,6 +70,8 @@ def in_container(found: Any, X: Any, transformer: Any) -> Any:
     is_sparse = isinstance(found, CategoricalBlock) or issparse(getattr(found, "_meta", found))
     is_sparse |= getattr(transformer, "sparse_output", False) is True
     asked = _get_output_config("transform", transformer)["dense"]
+    if isinstance(found, EncodedRows):
+        found.encoding = replace(found.encoding, is_of_frame=is_of_frame(X) or asked != "default")
     if asked != "default":
         return _put(found, X, asked, transformer.get_feature_names_out())
     return found if is_sparse else like_rows(found, X, transformer)

@@ -352,9 +352,9 @@ class Estimator(Storable):
                 f"{type(self).__name__} needs all columns of a row, and those of "
                 f"{rows.dataset.url} may not be brought together: use a linear model"
             )
-        if isinstance(self, RowTransformer) and width and has_partitions(rows.X):
-            self._check_width(len(rows.X.columns))
-            return map_frame(function, rows.X, dtype, self._names_out)
+        widths = width if isinstance(width, tuple) else (width,) * (width > 0)
+        if has_partitions(rows.X) and len(widths) < 2:
+            return self._map_partitions(function, rows.X, dtype, *widths)
 
         def apply(features: Any) -> Any:
             if isinstance(features, da.Array):
@@ -362,6 +362,17 @@ class Estimator(Storable):
             return map_rows(function, features, dtype, width)
 
         return self._apply(apply, rows)
+
+    def _map_partitions(
+        self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
+    ) -> Any:
+        """Apply a function to the partitions of opened rows; see `map_frame`."""
+        columns: Any = None
+        if width:
+            columns = self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
+        mapped = map_frame(function, X, dtype, columns)
+        self._check_width(len(X.columns))
+        return mapped
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to all features, where their owners are if they have some."""

@@ -19,7 +19,7 @@ from sklearn.metrics import accuracy_score
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.arrays import Array
-from dask_dml.data.ingest.rows import check_finite, compute_columns
+from dask_dml.data.ingest.rows import as_predictions, check_finite, compute_columns
 from dask_dml.engine.query import Block, Query, Sent
 from dask_dml.engine.survey import Survey, TargetKind, aligned_weight, survey_block
 from dask_dml.errors import DataError
@@ -158,7 +158,8 @@ class _NaiveBayes(Estimator):
     def predict(self, X: Any) -> Any:
         """Return the likeliest class of each row (n,); lazy for lazy rows."""
         check_is_fitted(self)
-        return self._map(partial(_find_labels, self.classes_), X, self.classes_.dtype)
+        labels = self._map(partial(_find_labels, self.classes_), X, self.classes_.dtype)
+        return as_predictions(labels)
 
     def predict_joint_log_proba(self, X: Any) -> Any:
         """Return the logarithms of the probabilities of row and class together (n, K)."""
@@ -172,7 +173,8 @@ class _NaiveBayes(Estimator):
 
     def predict_proba(self, X: Any) -> Any:
         """Return the probabilities of the classes for rows (n, K)."""
-        return np.exp(self.predict_log_proba(X))
+        check_is_fitted(self)
+        return self._map(_compute_probabilities, X, np.float64, len(self.classes_))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
@@ -189,6 +191,10 @@ def _apply(form: Callable[[Array], Any], model: Any, names: Sequence[str], X: An
 
 def _find_labels(classes: NDArray[Any], joint: Array) -> NDArray[Any]:
     return np.asarray(classes[joint.argmax(axis=1)])
+
+
+def _compute_probabilities(joint: Array) -> Array:
+    return np.exp(_normalise(joint))
 
 
 def _normalise(joint: Array) -> Array:

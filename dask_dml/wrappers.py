@@ -28,11 +28,14 @@ from sklearn.utils.validation import _is_fitted, check_is_fitted
 
 from dask_dml.data.ingest.rows import (
     align_row_chunks,
+    as_predictions,
     compute_columns,
     compute_known_columns,
     delayed_chunks,
+    is_of_frame,
     known_lengths,
     lazy_arrays,
+    map_frame,
     map_rows,
     open_blocks,
 )
@@ -184,6 +187,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
             frame = dd.from_dask_array(blocks) if frame is None else frame
             return frame.map_partitions(M.pipe, sent_once_if_large(apply), meta=none)
+        if is_of_frame(rows.X) and isinstance(none, np.ndarray) and none.ndim <= 2:
+            columns = pd.RangeIndex(none.shape[1]) if none.ndim == 2 else None
+            mapped = map_frame(apply, blocks, none.dtype, columns)
+            return as_predictions(mapped) if method == "predict" else mapped
         found = map_rows(apply, blocks, none.dtype, none.shape[1:])
         if scipy.sparse.issparse(none):
             return da.Array(found.dask, found.name, found.chunks, meta=none)

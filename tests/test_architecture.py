@@ -63,6 +63,9 @@ row("data.columns.text", FRAMES, "")
 READING = "errors matrix data.workers data.columns.text"
 row("data.ingest.columns", FRAMES, READING)
 READING += " data.ingest.columns"
+row("data.ingest.partitions", {"dask", "numpy"}, "")
+row("data.ingest.predictions", {"dask", "numpy"}, "")
+READING += " data.ingest.partitions data.ingest.predictions"
 row("data.ingest.rows", FRAMES, f"{READING} arrays data.layout.grid")
 row("data.storage.places", {"dask", "fsspec", "zarr"}, "errors files settings")
 STORES = "errors version data.layout.grid data.storage.places"

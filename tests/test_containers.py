@@ -200,7 +200,7 @@ def test_predictions_for_frames_go_with_arrays_of_known_length():
         np.testing.assert_array_equal(y - model.predict(frame[["a", "b"]]), known - found)
         np.testing.assert_array_equal(model.predict(frame[["a", "b"]]) * y, found * known)
         np.testing.assert_array_equal(y > model.predict(frame[["a", "b"]]), known > found)
-    assert np.isnan((model.predict(frame[["a", "b"]]) + 1.0).shape[0])
+    assert isinstance(model.predict(frame[["a", "b"]]) + 1.0, dd.Series)
 
 
 def test_residuals_of_lazy_rows_are_lazy():

@@ -66,7 +66,7 @@ def test_an_estimator_that_is_fitted_already_takes_all_kinds_of_rows(rows, frame
     model, labels = ParallelPostFit(expected), expected.predict(frame[[*"abcd"]])
     parts = table[(table["n"] < 250) | (table["n"] >= 500)]  # leaves a partition empty
     found = model.predict(parts[[*"abcd"]])
-    assert isinstance(found, da.Array)
+    assert isinstance(found, dd.Series)
     np.testing.assert_array_equal(found, np.r_[labels[:250], labels[500:]])
     assert model.score(table[[*"abcd"]], table["y"]) == expected.score(frame[[*"abcd"]], y)
     plain = ParallelPostFit(LogisticRegression().fit(X, y))

@@ -422,7 +422,7 @@ def predict_command(
     if are_table_files(stores):
         rows = read_frame(list(stores))
         require_columns(rows, "--keep", keep)
-        columns = {name: rows[name].to_dask_array() for name in keep}
+        columns = {name: rows[name] for name in keep}
     else:
         rows = open_stores(stores)
         if rows.ids is not None:
@@ -440,7 +440,7 @@ def predict_command(
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Compute lazy columns and yield their blocks in order, with a few in memory at a time."""
-    parts = [array.to_delayed(optimize_graph=False).ravel() for array in columns.values()]
+    parts = [np.ravel(values.to_delayed(optimize_graph=False)) for values in columns.values()]
     blocks = [dict(zip(columns, block, strict=True)) for block in zip(*parts, strict=True)]
     client = current_client()
     n_threads = n_cores() if client is None else sum(client.nthreads().values()) or 1

@@ -17,7 +17,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml.arrays import Array
 from dask_dml.cluster.solving import Assignment, Lloyd, Nearest, Seeding, measure_distances2
 from dask_dml.containers import RowTransformer
-from dask_dml.data.ingest.rows import check_finite
+from dask_dml.data.ingest.rows import as_predictions, check_finite
 from dask_dml.engine.solver import InTurn, Solver
 from dask_dml.engine.survey import Survey
 from dask_dml.errors import DataError
@@ -113,7 +113,7 @@ class KMeans(
         """Return the number of the nearest centre for each row (n,); lazy for lazy rows."""
         check_is_fitted(self)
         find = partial(_find_labels, centers=self.cluster_centers_, names=self._column_names())
-        return self._map_rows(find, X, np.int32)
+        return as_predictions(self._map_rows(find, X, np.int32))
 
     def transform(self, X: Any) -> Any:
         """Return the distance of each row to each centre (n, n_clusters); lazy for lazy rows."""

@@ -20,6 +20,7 @@ from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
+from dask_dml.data.ingest.rows import count_rows, settle_frames
 from dask_dml.data.layout.grid import BlockGrid
 from dask_dml.matrix.rows import stack_rows
 
@@ -200,54 +201,62 @@ class RowsByNumber:
         """Select rows by number, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
-        import dask.dataframe as dd
-        import pandas as pd
-
-        rows = np.asarray(indices)
-        partition = np.searchsorted(self._edges, rows, side="right") - 1
-        if np.any(np.diff(partition) < 0):
-            return self._gather(rows)
-        wanted = [rows[partition == i] - start for i, start in enumerate(self._edges[:-1])]
-        positions = dd.from_map(pd.Series, wanted, meta=pd.Series([], dtype=np.int64))
-        return dd.map_partitions(
-            _take_positions, self._frame, positions, align_dataframes=False, meta=self._frame._meta
-        )
-
-    def _gather(self, rows: NDArray[np.int64]) -> Any:
-        """Select rows whose order is not that of the partitions."""
-        import dask.dataframe as dd
-
-        row_chunks, parts = np.diff(self._edges).tolist(), self._frame.to_delayed()
-        take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
-        gathered = []
-        for wanted in np.array_split(rows, min(len(parts), len(rows))):
-            numbers, positions, order = locate_rows(wanted, row_chunks)
-            taken = [take(parts[i], own) for i, own in zip(numbers, positions, strict=True)]
-            gathered.append(gather(taken, order))
-        return dd.from_delayed(gathered, meta=self._frame._meta, verify_meta=False)
+        rows, lengths = np.asarray(indices), self._lengths
+        partition = np.searchsorted(np.cumsum(lengths), rows, side="right")
+        row_chunks = np.bincount(partition, minlength=len(lengths))
+        return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
 
     def __getitem__(self, rows: Any) -> Any:
         """Select rows by number, mask or slice, as in `frame.iloc[rows]`."""
-        return self(np.arange(self._edges[-1])[rows])
+        return self(np.arange(sum(self._lengths))[rows])
 
     @cached_property
-    def _edges(self) -> NDArray[np.int64]:
-        """Number of the first row of each partition, and of all rows."""
-        import pandas as pd
+    def _lengths(self) -> tuple[int, ...]:
+        return count_rows(self._frame)
 
-        lengths = self._frame.map_partitions(len, meta=pd.Series([], dtype=np.int64)).compute()
-        return np.concatenate([[0], np.cumsum(lengths)])
+
+def take_partitions(
+    frame: Any, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
+) -> Any:
+    """Select rows of a dask frame by number, in any order, as partitions of ``row_chunks`` rows.
+
+    ``lengths`` are the rows of the frame's partitions, from `count_rows`.
+    """
+    import dask.dataframe as dd
+
+    from dask_dml.data.ingest.partitions import per_partition
+
+    (frame,) = settle_frames(frame)
+    wanted, starts = np.split(rows, np.cumsum(row_chunks)[:-1]), np.cumsum((0, *lengths))
+    if len(wanted) == len(lengths):
+        positions = [own - start for own, start in zip(wanted, starts, strict=False)]
+        if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
+            # Rows stay in their partitions, so that Dask can fuse this with reading them.
+            return frame.map_partitions(
+                _take_positions,
+                per_partition(positions),
+                meta=frame._meta,
+                clear_divisions=True,
+            )
+    parts = frame.to_delayed()
+    take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
+    gathered = []
+    for own in wanted:
+        numbers, places, order = locate_rows(own, lengths) if len(own) else ([0], [slice(0)], None)
+        taken = [take(parts[i], place) for i, place in zip(numbers, places, strict=True)]
+        gathered.append(gather(taken, order))
+    return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
 
 
 def _take_positions(part: Any, positions: Any) -> Any:
-    return part.iloc[positions if isinstance(positions, slice) else np.asarray(positions)]
+    return part.iloc[positions]
 
 
 def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
-    import pandas as pd
+    from dask.dataframe.dispatch import concat  # which unites the categories of the parts
 
-    found = pd.concat(parts)
-    return found if order is None else found.iloc[order]
+    joined = concat(parts)
+    return joined if order is None else joined.iloc[order]
 
 
 class _FramesFinder(MetaPathFinder):

@@ -204,7 +204,9 @@ def packed_tasks(collections: Sequence[C]) -> list[C]:
     lazy: Sequence[Any] = collections
     graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
     tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
-    needed, _ = cull(tasks, [key for each in lazy for key in flatten(each.__dask_keys__())])
+    keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
+    # An optimised graph leaves out the keys of persisted data, which the scheduler knows.
+    needed, _ = cull(tasks, [key for key in keys if key in tasks])
     packed = {key: _pack_task(key, task) for key, task in needed.items()}
     rebuilt = []
     for each in lazy:

@@ -19,7 +19,7 @@ from sklearn.utils.validation import _check_monotonic_cst, check_is_fitted
 
 from dask_dml.arrays import Array
 from dask_dml.data.columns.levels import FrameLevels, find_categories, find_table
-from dask_dml.data.ingest.rows import compute_columns
+from dask_dml.data.ingest.rows import as_predictions, compute_columns
 from dask_dml.data.source import ArraySource, Source
 from dask_dml.engine.query import Block
 from dask_dml.engine.survey import Survey, SurveyQuery, TargetEncoder, TargetKind
@@ -332,12 +332,12 @@ class TreeEstimator(RunParameters, Estimator):
 
         Returns
         -------
-        array of shape (n,)
-            The likeliest classes; or the expected values, medians or quantiles, by the loss. Lazy
-            for lazy rows.
+        ndarray, dask Series or dask array of shape (n,)
+            The likeliest classes; or the expected values, medians or quantiles, by the loss. For a
+            dask DataFrame it is a Series that is aligned with it.
         """
         check_is_fitted(self)
-        return self._map_scores(X, *self._prediction())
+        return as_predictions(self._map_scores(X, *self._prediction()))
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
         """Return the function from scores (n, K) to predictions (n,), and their dtype."""

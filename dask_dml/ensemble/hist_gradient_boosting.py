@@ -263,7 +263,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             check_choice(self, "interaction_cst", "pairwise", "no_interactions")
 
     def staged_predict(self, X: Any) -> Iterator[Any]:
-        """Yield the result of `predict` after each iteration."""
+        """Yield the predictions after each iteration, as arrays of shape (n,)."""
         check_is_fitted(self)
         yield from self._map_stages(X, *self._prediction())
 

@@ -68,7 +68,8 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
     if dtype.kind in "biufcmM" and kinds is not object:
         raise DataError(f"{_name(X)} has {dtype} values, where text is needed: {_ADVICE}")
     frame = X.to_frame()
-    return FrameEncoding(frame, unchanged, frame.columns, np.dtype(object), np.nan, lengths)
+    encoding = FrameEncoding(frame, unchanged, frame.columns, np.dtype(object), np.nan, lengths)
+    return replace(encoding, is_of_frame=parts is None)
 
 
 _ADVICE = "choose a column with text, or convert this one with astype(str)"
@@ -130,7 +131,8 @@ def encode_blocks(rows: FrameEncoding | da.Array, form: Form, none: Any) -> Any:
     encoding = FrameEncoding(
         rows.frame, step, pd.RangeIndex(none.shape[1]), none.dtype, row_nbytes, rows.lengths
     )
-    return EncodedRows.of_frame(replace(encoding, meta=none) if is_sparse else encoding)
+    meta = none if is_sparse else None
+    return EncodedRows.of_frame(replace(encoding, meta=meta, is_of_frame=rows.is_of_frame))
 
 
 def _encode_block(form: Form, none: Any, block: Any) -> Any:

@@ -20,7 +20,13 @@ from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.arrays import Array
-from dask_dml.data.ingest.rows import LazyRows, check_finite, map_rows
+from dask_dml.data.ingest.rows import (
+    LazyRows,
+    as_predictions,
+    check_finite,
+    has_partitions,
+    map_rows,
+)
 from dask_dml.data.owners.dataset import OwnedDataset
 from dask_dml.data.workers import run
 from dask_dml.engine.survey import TargetKind
@@ -51,11 +57,12 @@ class FittedLinearModel(Estimator):
 
         Returns
         -------
-        ndarray or dask array of shape (n,), or (n, T) for T targets
-            Labels of a classifier, and expected values of a regressor.
+        ndarray, dask Series or dask array of shape (n,), or an array (n, T) for T targets
+            Labels of a classifier, and expected values of a regressor. For a dask DataFrame they
+            are a Series that is aligned with it.
         """
         self._check_whole("predict alone")
-        return self._map_scores(X, *self._prediction())
+        return as_predictions(self._map_scores(X, *self._prediction()))
 
     def _prediction(self) -> tuple[Finish, Any]:
         """Return the function from scores to predictions, and the type of these."""
@@ -68,6 +75,9 @@ class FittedLinearModel(Estimator):
         _, *across = finish(np.zeros((1, len(coef)))).shape
         add = partial(_add_scores, intercept=intercept, finish=finish)
         rows, names = self._open_rows(X), self._column_names()
+        whole = partial(_predict_rows, coef=coef, names=names, add=add)
+        if has_partitions(rows.X):
+            return self._map_partitions(whole, rows.X, dtype, *across)
 
         def score(parts: Sequence[da.Array]) -> list[da.Array]:
             """Score each part of the columns, which has one chunk across."""
@@ -88,7 +98,6 @@ class FittedLinearModel(Estimator):
 
         def predict(features: Any) -> Any:
             if not isinstance(features, da.Array) or features.numblocks[1] == 1:
-                whole = partial(_predict_rows, coef=coef, names=names, add=add)
                 return map_rows(whole, features, dtype, *across)
             parts = [features.blocks[:, part] for part in range(features.numblocks[1])]
             return _join_scores(score(parts), add, dtype, across)

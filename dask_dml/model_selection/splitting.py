@@ -1,16 +1,21 @@
 """Training and test rows of any container.
 
 `train_test_split` splits the partitions of a dask frame one by one, when they are computed. So only
-a column of times or groups is read in advance, and training and test rows keep their order. Rows of
-other containers have numbers, which scikit-learn splits.
+a column of times or groups is read in advance. All other rows are counted and numbered, and
+scikit-learn splits the numbers.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
+from numbers import Integral
 from typing import Any
 
+import dask.array as da
 import numpy as np
 import pandas as pd
 import sklearn.model_selection
@@ -22,10 +27,15 @@ from sklearn.utils import check_consistent_length, check_random_state
 from dask_dml.data.ingest.columns import SortKey, factorise, find_sort_key, level_name
 from dask_dml.data.ingest.rows import (
     compute_columns,
+    count_rows,
     find_chunk_sizes,
     is_dask_frame,
+    known_lengths,
+    lazy_arrays,
+    settle_frames,
     unwrap_array,
 )
+from dask_dml.data.selection import take_partitions
 from dask_dml.data.workers import run
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.parameters import accepts_former
@@ -55,12 +65,12 @@ def train_test_split(
     *arrays : dask or pandas DataFrame, dask or NumPy array, Dataset, path or others
         Data with the same rows. CSV and Parquet files become dask frames.
     test_size, train_size : float or int, optional
-        Share of the rows, by default 0.25 to test on and all others to train on. A number of rows
-        is possible for data of known length, so not for dask frames.
+        Fraction or number of the rows, by default 0.25 to test on and all others to train on.
     random_state : int, RandomState or None
         Equal numbers give equal splits.
     shuffle : bool
-        Whether test rows are drawn at random. Otherwise they are the last ones.
+        Whether test rows are drawn at random, and both parts are shuffled: lazy rows within each
+        partition or chunk. Otherwise the last rows are the test rows, and all keep their order.
     stratify : str or array-like of shape (n,), optional
         Column, or its name in the first of `arrays`, whose values have the same shares among test
         rows.
@@ -69,12 +79,12 @@ def train_test_split(
         rows is approximate then.
     time : str or array-like of shape (n,), optional
         Column by whose order the last rows are the test rows: numbers, times, ordered categories,
-        or text such as "31.12.2024" or "2024-W52".
+        or text such as "31.12.2024" or "2024-W52". Rows keep their order then.
 
     Returns
     -------
     list
-        Training and test rows of each of `arrays`, as lazy as these are, in their order.
+        Training and test rows of each of `arrays`, as lazy as these are.
 
     Raises
     ------
@@ -101,43 +111,82 @@ def train_test_split(
         given.insert(0, "shuffle=False")
     if len(given) > 1:
         raise IncompatibleError(f"train_test_split: {' and '.join(given)} exclude each other")
-    opened = [open_rows(data, argument="arrays", reads_files=True).X for data in arrays]
+    opened = [_open(data) for data in arrays]
     keys = {name: _find_column(opened[0], value, name) for name, value in rules.items()}
-    rule, key = next(((n, k) for n, k in keys.items() if k is not None), ("", None))
-    if not all(map(is_dask_frame, opened)):  # a column may come along with an array
-        opened = [a.to_dask_array() if is_dask_frame(a) and a.ndim == 1 else a for a in opened]
-    if any(map(is_dask_frame, opened)):
-        if not shuffle:
-            raise IncompatibleError(
-                "train_test_split(shuffle=False) needs the number of rows, which a dask frame does "
-                "not know: name the column that has their order, time=..."
-            )
-        shares = _fill_in_shares(test_size, train_size)
+    default = ("random" if shuffle else "position", None)
+    rule, key = next(((n, k) for n, k in keys.items() if k is not None), default)
+    has_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
+    if has_fractions and _are_partitioned_alike([*opened, *([] if key is None else [key])]):
         seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
-        return _split_frames(opened, rule, key, shares, seed)
-    known = iter(find_chunk_sizes(*filter(is_dask_collection, opened)))
-    opened = [next(known) if is_dask_collection(array) else array for array in opened]
-    check_consistent_length(*opened)
-    n_rows = np.shape(opened[0])[0]
-    numbers = np.arange(n_rows)
-    key = None if key is None else _read_column(key, rule, n_rows)
+        return _split_frames(opened, rule, key, _fill_in_shares(test_size, train_size), seed)
     sizes = {"test_size": test_size, "train_size": train_size}
+    if any(isinstance(array, da.Array) for array in opened):  # predictions will be arrays too
+        opened = [_as_array(array) for array in opened]
+    known = iter(find_chunk_sizes(*(array for array in opened if isinstance(array, da.Array))))
+    opened = [next(known) if isinstance(array, da.Array) else array for array in opened]
+    lengths = [_count_chunks(array) for array in opened]
+    sized = [a if n is None else range(sum(n)) for a, n in zip(opened, lengths, strict=True)]
+    check_consistent_length(*sized)
+    n_rows = sized[0].shape[0] if hasattr(sized[0], "shape") else len(sized[0])
+    key = None if key is None else _read_column(key, rule, n_rows)
+    parts = _split_numbers(n_rows, rule, key, sizes, random_state)
+    # Lazy rows stay in their chunks, and everything else follows their order.
+    ends = np.cumsum(next((own for own in lengths if own is not None), [n_rows]))
+    chunked = [_group_by_chunk(part, ends) for part in parts]
+    return [
+        take_partitions(array, own or (), rows, row_chunks)
+        if is_dask_frame(array)
+        else _take(given, array, rows)
+        for given, array, own in zip(arrays, opened, lengths, strict=True)
+        for rows, row_chunks in chunked
+    ]
+
+
+def _open(data: Any) -> Any:
+    """Open rows; a dask frame stays one even if a transformer has made it."""
+    return data if is_dask_frame(data) else open_rows(data, argument="arrays", reads_files=True).X
+
+
+def _are_partitioned_alike(given: Sequence[Any]) -> bool:
+    if not all(map(is_dask_frame, given)):
+        return False
+    from dask_dml.data.ingest.partitions import share_source
+
+    return share_source(given)
+
+
+def _as_array(values: Any) -> Any:
+    """Return a dask Series as a dask array, and other values as they are."""
+    return lazy_arrays(y=values)["y"] if is_dask_frame(values) and values.ndim == 1 else values
+
+
+def _count_chunks(array: Any) -> tuple[int, ...] | None:
+    """Return the rows in each chunk or partition of lazy data; None for rows in memory."""
+    if is_dask_frame(array):
+        return count_rows(array)
+    return array.grid.row_chunks if hasattr(array, "grid") else known_lengths(array)
+
+
+def _split_numbers(
+    n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
+) -> list[NDArray[np.intp]]:
+    """Return the numbers of the training rows and of the test rows, in their new order."""
+    numbers, split = np.arange(n_rows), partial(sklearn.model_selection.train_test_split, **sizes)
     if rule == "groups":
-        splitter = sklearn.model_selection.GroupShuffleSplit(1, random_state=random_state, **sizes)
-        parts = next(splitter.split(numbers, groups=key))
-    else:
-        order = numbers
-        if rule == "time":  # rows without a time are training rows
-            order = pd.Series(key).sort_values(kind="stable", na_position="first").index.to_numpy()
-        parts = sklearn.model_selection.train_test_split(
-            order,
-            **sizes,
-            shuffle=shuffle and rule != "time",
-            stratify=key if rule == "stratify" else None,
-            random_state=random_state if shuffle and rule != "time" else None,
-        )
-    pairs = zip(arrays, opened, strict=True)
-    return [_take(given, array, np.sort(part)) for given, array in pairs for part in parts]
+        random = check_random_state(random_state)
+        splitter = sklearn.model_selection.GroupShuffleSplit(1, random_state=random, **sizes)
+        return [random.permutation(part) for part in next(splitter.split(numbers, groups=key))]
+    if rule in ("random", "stratify"):
+        return [*split(numbers, stratify=key, random_state=random_state)]
+    if rule == "time":  # rows without a time are training rows
+        numbers = pd.Series(key).sort_values(kind="stable", na_position="first").index.to_numpy()
+    return [np.sort(part) for part in split(numbers, shuffle=False)]
+
+
+def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, list[int]]:
+    """Sort row numbers by their chunk alone, and count those of each chunk."""
+    chunk = np.searchsorted(ends, rows, side="right")
+    return rows[np.argsort(chunk, kind="stable")], np.bincount(chunk, minlength=len(ends)).tolist()
 
 
 def _find_column(first: Any, column: Any, argument: str) -> Any:
@@ -197,12 +246,12 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
 
 
 def _fill_in_shares(test: float | None, train: float | None) -> tuple[float, float]:
-    """Return the shares of test and training rows, and refuse numbers of rows."""
+    """Return the fractions of test and training rows."""
     for name, size in {"test_size": test, "train_size": train}.items():
         if size is not None and not 0.0 < size < 1.0:
             raise ValueError(
-                f"train_test_split({name}={size!r}): a dask frame does not know its number of "
-                "rows, so give a share between 0 and 1"
+                f"train_test_split({name}={size!r}): give a fraction between 0 and 1, or a whole "
+                "number of rows"
             )
     if test is None:
         test = 0.25 if train is None else 1.0 - train
@@ -217,49 +266,45 @@ def _split_frames(
 ) -> list[Any]:
     """Split each partition by a value of its rows: training rows are up to one edge.
 
-    That is a time, a hash of the group or a random number. Test rows are above another edge.
+    That is a position, a time, a hash of the group or a random number. Test rows are above another
+    edge.
     """
-    import dask.dataframe as dd
+    from dask_dml.data.ingest.partitions import have_same_rows, per_partition
 
     given = [*frames, *([] if key is None else [key])]
-    if not all(map(is_dask_frame, given)) or len({each.npartitions for each in given}) > 1:
-        raise DataError(
-            "train_test_split splits dask frames partition by partition: give parts of one dask "
-            "frame, or arrays of known length"
-        )
+    is_aligned, given = have_same_rows(given), settle_frames(*given)
     test, train = shares
     place: Any = None
     edges: Any = 1.0 - train, test
-    if rule == "time":
-        place, values = _sort_values(pd.concat(run(key.to_delayed(), is_local=False)))
+    starts: Any = range(len(given[0].divisions) - 1)
+    if rule == "position":
+        *starts, n_rows = accumulate(count_rows(given[-1]), initial=0)
+        n_test = math.ceil(round(test * n_rows, 6))
+        n_train = n_rows - n_test if test + train > 1.0 - 1e-6 else math.floor(train * n_rows)
+        edges = n_train, n_train + n_test
+    elif rule == "time":
+        place, values = _sort_values(pd.concat(run(given[-1].to_delayed(), is_local=False)))
         edges = _find_edges(values, shares, f"time={key.name!r}")
     elif rule == "groups":
         place = partial(_hash_groups, seed=seed)
-        hashes = run([delayed(place)(part) for part in key.to_delayed()], is_local=False)
+        hashes = run([delayed(place)(part) for part in given[-1].to_delayed()], is_local=False)
         edges = _find_edges(np.concatenate(hashes), shares, f"groups={key.name!r}")
-    n_partitions = frames[0].npartitions
-    numbers = dd.from_map(_number_partition, range(n_partitions), meta=_number_partition(0))
-    others = [] if key is None else [key]
+    # Unless they are sure to be aligned, each task gets the partitions of all frames and compares
+    # them. The key comes last.
+    beside = given[len(frames) :] if is_aligned else given
+    split = _PartitionSplit(rule, place, edges, seed)
     return [
-        dd.map_partitions(
-            _select,
-            frame,
-            numbers,
-            *others,
-            place=place,
-            seed=seed,
-            edges=edges,
+        frame.map_partitions(
+            split.select,
+            per_partition(starts),
+            *beside,
             is_test=is_test,
-            align_dataframes=False,
             meta=frame._meta,
+            clear_divisions=split.shuffles,
         )
-        for frame in frames
+        for frame in given[: len(frames)]
         for is_test in (False, True)
     ]
-
-
-def _number_partition(number: int) -> pd.Series[int]:
-    return pd.Series([number])
 
 
 def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
@@ -289,23 +334,46 @@ def _find_edges(values: NDArray[Any], shares: tuple[float, float], argument: str
     return found
 
 
-def _select(
-    part: Any, number: Any, key: Any = None, *, place: Any, seed: int, edges: Any, is_test: bool
-) -> Any:
-    """Select the training or the test rows of one partition.
+@dataclass(frozen=True)
+class _PartitionSplit:
+    """How partitions are split. ``place`` gives each row a value by its time or group."""
 
-    ``place`` gives each row a value by its key. Without it, the rows of each class are spread at
-    random.
-    """
-    if place is None:
-        labels = np.zeros(len(part), int)
-        if key is not None:
-            labels = pd.factorize(key, use_na_sentinel=False)[0]
-        values = _spread(labels, np.random.default_rng((seed, int(number.iloc[0]))))
-        return part[values < edges[1] if is_test else values >= edges[0]]
-    values = place(key)
-    # Rows without a time are training rows.
-    return part[values > edges[1] if is_test else ~(values > edges[0])]
+    rule: str
+    place: Any
+    edges: Any
+    seed: int
+
+    @property
+    def shuffles(self) -> bool:
+        return self.rule not in ("position", "time")
+
+    def select(self, part: Any, start: int, *beside: Any, is_test: bool) -> Any:
+        """Select the training or the test rows of a partition.
+
+        ``start`` is the number of its first row for a split by position, and else its own number.
+        """
+        if any(len(each) != len(part) for each in beside):
+            raise DataError(
+                "train_test_split: partitions have inconsistent numbers of samples, "
+                f"{[len(each) for each in beside]}: filter all arguments alike, or split one frame "
+                "and take its columns afterwards"
+            )
+        generator, (low, high) = np.random.default_rng((self.seed, start)), self.edges
+        if self.rule == "position":
+            values = start + np.arange(len(part))
+            is_taken = (low <= values) & (values < high) if is_test else values < low
+        elif self.place is not None:
+            values = self.place(beside[-1])
+            # Rows without a time are training rows.
+            is_taken = values > high if is_test else ~(values > low)
+        else:
+            labels = np.zeros(len(part), int)
+            if self.rule == "stratify":
+                labels = pd.factorize(beside[-1], use_na_sentinel=False)[0]
+            values = _spread(labels, generator)
+            is_taken = values < high if is_test else values >= low
+        rows = np.flatnonzero(is_taken)
+        return part.iloc[generator.permutation(rows) if self.shuffles else rows]
 
 
 def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray[np.float64]:

@@ -26,8 +26,8 @@ from dask_dml.data.ingest.rows import (
     as_frame,
     bind_form,
     is_dask_frame,
-    known_lengths,
     lazy_arrays,
+    settle_frames,
     unchanged,
 )
 from dask_dml.errors import DataError, IncompatibleError
@@ -226,21 +226,23 @@ def _with_groups(table: FrameEncoding, y: Any) -> Any:
     """Return the frame of a table with the groups in which its summary has counted the rows."""
     import dask.dataframe as dd
 
-    frame = table.frame
-    if not (is_dask_frame(y) and y.npartitions == frame.npartitions):
-        y = lazy_arrays(y=y)["y"]
-        if known_lengths(y) or y.numblocks[0] != frame.npartitions:
-            rows = da.empty(sum(table.lengths or ()), chunks=(table.lengths,))
-            y = align_row_chunks(rows, y=y)["y"]
-        y = dd.from_dask_array(y)
-    meta = frame._meta.assign(**{_GROUP: 0})
-    return dd.map_partitions(
-        _add_groups, frame, y, meta=meta, align_dataframes=False, enforce_metadata=False
+    from dask_dml.data.ingest.partitions import per_partition, share_source
+
+    if is_dask_frame(y) and share_source([table.frame, y]):
+        frame, y = settle_frames(table.frame, y)
+    else:
+        (frame,) = settle_frames(table.frame)
+        rows = da.empty(sum(table.lengths or ()), chunks=(table.lengths,))
+        y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
+    numbers, meta = (
+        per_partition(range(len(table.lengths or ()))),
+        frame._meta.assign(**{_GROUP: 0}),
     )
+    return frame.map_partitions(_add_groups, y, numbers, meta=meta, enforce_metadata=False)
 
 
-def _add_groups(part: pd.DataFrame, y: Any, partition_info: Any = None) -> pd.DataFrame:
-    return part.assign(**{_GROUP: group_rows(part, y, partition_info["number"])})
+def _add_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
+    return part.assign(**{_GROUP: group_rows(part, y, number)})
 
 
 def _cross_fit(

@@ -43,13 +43,18 @@ def computed(*frames):
 
 
 @pytest.mark.parametrize(
-    "rule", [{}, {"stratify": "returned"}, {"groups": "customer"}, {"time": "at"}]
+    "rule",
+    [{}, {"stratify": "returned"}, {"groups": "customer"}, {"time": "at"}, {"shuffle": False}],
 )
-def test_every_row_is_in_one_part_in_its_order(frame, orders, rule):
+def test_every_row_is_in_one_part_and_shuffled_unless_order_decides(frame, orders, rule):
     train, test = computed(*train_test_split(frame, test_size=0.2, random_state=1, **rule))
     assert sorted([*train["number"], *test["number"]]) == orders["number"].tolist()
-    assert train["number"].is_monotonic_increasing
-    assert test["number"].is_monotonic_increasing
+    for part in (train, test):
+        is_rising = np.diff(part["number"]) > 0
+        if rule.keys() & {"time", "shuffle"}:
+            assert is_rising.all()
+        else:
+            assert is_rising.mean() == pytest.approx(0.5, abs=0.1)
     assert len(test) == pytest.approx(0.2 * N_ROWS, rel=0.15 if "groups" in rule else 0.02)
 
 
@@ -167,11 +172,13 @@ def test_arrays_and_datasets_are_split_as_by_scikit_learn(tmp_path):
     rng = np.random.default_rng(0)
     X, y = rng.normal(size=(300, 3)), rng.integers(0, 2, 300)
     options = {"test_size": 0.3, "random_state": 5, "stratify": y}
-    expected = np.sort(sklearn.model_selection.train_test_split(np.arange(300), **options)[1])
-    for rows in (X, da.from_array(X, chunks=(100, 3))):
-        np.testing.assert_array_equal(
-            computed(train_test_split(rows, **options)[1])[0], X[expected]
-        )
+    expected = sklearn.model_selection.train_test_split(np.arange(300), **options)[1]
+    np.testing.assert_array_equal(train_test_split(X, **options)[1], X[expected])
+    # Lazy rows are shuffled within their chunks.
+    _, test, _, labels = train_test_split(da.from_array(X, chunks=(100, 3)), y, **options)
+    by_chunk = expected[np.argsort(expected // 100, kind="stable")]
+    np.testing.assert_array_equal(test, X[by_chunk])
+    np.testing.assert_array_equal(labels, y[by_chunk])
     dataset = dml.write_dataset(tmp_path / "a.zarr", X, y, target="late")
     train, test = train_test_split(dataset, **options | {"stratify": "late"})
     np.testing.assert_array_equal(test.X.compute(), X[expected])
@@ -190,12 +197,13 @@ def test_what_does_not_go_together_is_refused(orders):
         train_test_split(orders, stratify="returned", time="at")
     with pytest.raises(DataError, match=r"'customers'.*there is no such column.*'customer'"):
         train_test_split(lazy, groups="customers")
-    with pytest.raises(ValueError, match="a share between 0 and 1"):
-        train_test_split(lazy, test_size=100)
-    with pytest.raises(IncompatibleError, match=r"time=\.\.\."):
-        train_test_split(lazy, shuffle=False)
-    with pytest.raises(DataError, match="parts of one dask frame"):
-        train_test_split(lazy, orders["returned"])
+    with pytest.raises(ValueError, match="a fraction between 0 and 1"):
+        train_test_split(lazy, test_size=1.5)
+    with pytest.raises(ValueError, match="inconsistent numbers of samples"):
+        train_test_split(lazy, orders["returned"][1:])
+    for part in train_test_split(lazy[lazy["number"] > 5], lazy["returned"]):
+        with pytest.raises(DataError, match="partitions have inconsistent numbers of samples"):
+            part.compute()
     with pytest.raises(ValueError, match="inconsistent numbers of samples"):
         train_test_split(orders, [1, 2, 3])
 
@@ -213,3 +221,24 @@ def test_arrays_of_unknown_length_are_split_alike():
     _, X, _, y = train_test_split(frame.values, frame["a"].values, test_size=10, random_state=0)
     assert X.shape == (10, 2)
     np.testing.assert_array_equal(X[:, 0], y)
+
+
+@pytest.mark.parametrize("sizes", [{}, {"test_size": 0.37}, {"train_size": 0.3, "test_size": 0.1}])
+def test_without_shuffling_a_frame_is_split_as_by_scikit_learn(orders, sizes):
+    lazy = train_test_split(dd.from_pandas(orders, npartitions=7), shuffle=False, **sizes)
+    expected = sklearn.model_selection.train_test_split(orders["number"], shuffle=False, **sizes)
+    assert [[*part["number"].compute()] for part in lazy] == [[*part] for part in expected]
+
+
+@pytest.mark.parametrize("options", [{}, {"test_size": 100}, {"shuffle": False}])
+def test_rows_of_several_sources_stay_together(orders, options):
+    X, y = dd.from_pandas(orders, npartitions=3), dd.from_pandas(orders["number"], npartitions=5)
+    _, X, _, y, _, local = train_test_split(X, y, orders["number"].to_numpy(), **options)
+    assert [*X["number"].compute()] == [*y.compute()] == [*local]
+    assert (X["number"] - y).abs().sum().compute() == 0
+
+
+def test_a_partition_has_the_same_rows_if_it_is_computed_alone(orders):
+    _, test = train_test_split(dd.from_pandas(orders, npartitions=4), random_state=0)
+    alone = pd.concat([test.partitions[number].compute() for number in range(4)])
+    pd.testing.assert_frame_equal(alone, test.compute())

@@ -82,6 +82,9 @@ def unwrap_array(values: Any, argument: str) -> Any:
     if is_dask_frame(values):
         name, rows = vars(values).get("_transformed", ("", None))
         return rows if name == values._name else values  # it may have been changed in place
+    if isinstance(values, EncodedRows) and values.name != values.encoded_name:
+        # It was changed in place, so its encoding no longer describes it.
+        return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
     if isinstance(values, np.ndarray | da.Array):
         return values
     if is_dask_collection(values):
@@ -167,6 +170,29 @@ def is_dask_frame(values: Any) -> bool:
     return frames is not None and isinstance(values, frames.DataFrame | frames.Series)
 
 
+def settle_frames(*frames: Any) -> list[Any]:
+    """Fix the partitions of dask frames; see `dask_dml.data.ingest.partitions`.
+
+    Whatever numbers or counts partitions needs this first. Results that users attach to their frame
+    are built on that frame instead, since Dask has to see that both are aligned.
+    """
+    from dask_dml.data.ingest.partitions import settle
+
+    return settle(*frames)
+
+
+def delayed_partitions(frame: Any) -> list[Delayed]:
+    """Return the settled partitions of a dask frame."""
+    partitions: list[Delayed] = settle_frames(frame)[0].to_delayed()
+    return partitions
+
+
+def count_rows(frame: Any) -> tuple[int, ...]:
+    """Compute the number of rows in each settled partition of a dask frame."""
+    count = delayed(len, pure=False)
+    return tuple(run([count(part) for part in delayed_partitions(frame)], is_local=False))
+
+
 def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
     """Apply a function to the partitions of a dask DataFrame, and remember how many rows they have.
 
@@ -235,8 +261,9 @@ class FrameEncoding:
     ``stand_in`` is what a later transformer can learn from without reading the frame again; see
     `dask_dml.data.columns.summaries`. ``dataset`` is the dataset of these rows, if there is one.
     ``has_codes`` says whether the blocks are `CategoricalBlock`.
-    ``meta`` is a block without rows, if blocks are sparse. A large ``form`` should be Delayed, so
-    that it is sent once, and not with each partition.
+    ``meta`` is a block without rows, if blocks are not dense matrices. A large ``form`` should be
+    Delayed, so that it is sent once, and not with each partition. ``is_of_frame`` is False if the
+    user gave an array or files, of which ``frame`` was made.
     """
 
     frame: Any
@@ -249,6 +276,7 @@ class FrameEncoding:
     dataset: Any = None
     has_codes: bool = False
     meta: Any = None
+    is_of_frame: bool = True
 
     @property
     def is_raw(self) -> bool:
@@ -348,17 +376,18 @@ class EncodedRows(LazyRows):
     """
 
     encoding: FrameEncoding
+    encoded_name: str
     is_persisted: bool = False
 
     @classmethod
     def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
         """Encode a frame lazily."""
-        blocks = _from_partitions([{"X": _partitions_of(encoding, "X")}])["X"]
+        blocks = _from_partitions({"X": _partitions_of(encoding, "X")})["X"]
         if encoding.has_codes:
             meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
             blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
         rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
-        rows.encoding = encoding
+        rows.encoding, rows.encoded_name = encoding, rows.name
         return rows
 
     @property
@@ -380,19 +409,26 @@ class EncodedRows(LazyRows):
         encoding = self.encoding
         if self.is_persisted or encoding.lengths is not None:
             return self
-        count = delayed(len, pure=False)
-        lengths = run([count(part) for part in encoding.frame.to_delayed()], is_local=False)
-        return self.of_frame(replace(encoding, lengths=tuple(lengths)))
+        return self.of_frame(replace(encoding, lengths=count_rows(encoding.frame)))
 
-    def to_frame(self, columns: Any) -> Any:
-        """Return the rows as a dask DataFrame, with the index and the divisions of the source.
+    def to_frame(self, columns: Any = None) -> Any:
+        """Return the rows as a dask DataFrame that is aligned with the frame they came from.
 
-        `unwrap_array` takes these rows out of it again.
+        Parameters
+        ----------
+        columns : sequence, optional
+            Names of the columns. By default, those of features, and 0, 1, ... for probabilities.
         """
-        frame = self.encoding.frame
+        if not has_partitions(unwrap_array(self, "rows")):
+            raise DataError(
+                "to_frame() cannot align rows that were persisted or changed in place: call it "
+                "first, and persist or change the DataFrame"
+            )
+        frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         made = frame.map_partitions(as_frame, self.encoding.form, columns, meta=meta)
-        made._transformed = made._name, self
+        if self.ndim == 2:
+            made._transformed = made._name, self  # `unwrap_array` takes these rows out again
         return made
 
     def __dask_postpersist__(self) -> Any:
@@ -403,6 +439,7 @@ class EncodedRows(LazyRows):
             blocks = rebuild(graph, *others, **options)
             rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
             rows.encoding, rows.is_persisted = self.encoding, True
+            rows.encoded_name = rows.name if self.name == self.encoded_name else ""
             return rows
 
         return restore, arguments
@@ -415,6 +452,24 @@ def as_frame(part: Any, form: Callable[[Any], Any], columns: Any) -> Any:
     rows = form(part)
     rows = rows.toarray() if hasattr(rows, "toarray") else np.asarray(rows)
     return pd.DataFrame(rows, part.index, columns)
+
+
+def as_predictions(rows: Any) -> Any:
+    """Return predictions of shape (n,) for a dask frame as an aligned Series, others unchanged."""
+    if not (is_of_frame(rows) and rows.ndim == 1):
+        return rows
+    from dask_dml.data.ingest.predictions import PredictedSeries
+
+    frame, dtype = rows.encoding.frame, "str" if rows.dtype.kind in "OU" else rows.dtype
+    meta = _as_series(frame._meta, lambda part: [], dtype)
+    series = frame.map_partitions(_as_series, rows.encoding.form, dtype, meta=meta, token="predict")
+    return PredictedSeries(series, rows)
+
+
+def _as_series(part: Any, form: Callable[[Any], Any], dtype: Any) -> Any:
+    import pandas as pd
+
+    return pd.Series(form(part), part.index, dtype)
 
 
 def map_rows(
@@ -450,20 +505,28 @@ def has_partitions(X: Any) -> bool:
     return is_dask_frame(X) or (isinstance(X, EncodedRows) and not X.is_persisted)
 
 
+def is_of_frame(X: Any) -> bool:
+    """Whether rows are a dask frame of the user's, or what transformers have made of one."""
+    return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
+
+
 def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) -> EncodedRows:
     """Apply a function to rows as `map_rows` does, so that the result can become a frame again.
 
-    `has_partitions` says for which rows this works. The result has the names ``columns``.
+    `has_partitions` says for which rows this works. The result has the names ``columns``, or the
+    shape (n,) if they are None.
     """
     parts = _partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     encoding = FrameEncoding(
         frame=parts.frame,
-        form=compose_forms(parts.form, function),
-        columns=columns,
+        form=compose_forms(parts.form, sent_once_if_large(function)),
+        columns=[0] if columns is None else columns,
         dtype=np.dtype(dtype),
-        row_nbytes=np.dtype(dtype).itemsize * len(columns),
+        row_nbytes=np.dtype(dtype).itemsize * (1 if columns is None else len(columns)),
         lengths=parts.lengths,
         dataset=getattr(X, "dataset", None),
+        meta=np.empty(0, dtype) if columns is None else None,
+        is_of_frame=is_of_frame(X),
     )
     return EncodedRows.of_frame(encoding)
 
@@ -520,15 +583,14 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
     None is left out. Chunks of frames have unknown sizes.
     """
     arrays: dict[str, da.Array] = {}
-    frames: dict[int, dict[str, _Partitions]] = {}
+    frames: dict[str, _Partitions] = {}
     scalars: dict[str, Real] = {}
     for name, values in given.items():
         if isinstance(values, Real):
             scalars[name] = values
         elif has_partitions(values):
             table = values.encoding if isinstance(values, EncodedRows) else values
-            parts = _partitions_of(table, name)
-            frames.setdefault(parts.frame.npartitions, {})[name] = parts
+            frames[name] = _partitions_of(table, name)
         elif isinstance(values, da.Array):
             arrays[name] = values
             if isinstance(values._meta, CodedMatrix):
@@ -542,7 +604,7 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
         elif values is not None:
             arrays[name] = da.from_array(plain_values(values, name), chunks=-1)
     if frames:
-        arrays |= _from_partitions(list(frames.values()))
+        arrays |= _from_partitions(frames)
     for name, scalar in scalars.items():  # one value for all rows
         column = arrays["y"] if "y" in arrays else arrays["ids"]
         form = partial(np.full_like, fill_value=scalar, dtype=np.float64)
@@ -581,18 +643,23 @@ def _partitions_of(frame: Any, name: str) -> _Partitions:
     return _Partitions(frame, form, meta, _known_partitions(frame))
 
 
-def _from_partitions(frames: Sequence[dict[str, _Partitions]]) -> dict[str, da.Array]:
+def _from_partitions(given: dict[str, _Partitions]) -> dict[str, da.Array]:
     """Convert dask DataFrames and Series to arrays that share the computation of their partitions.
 
-    The frames in a dict have the same number of partitions; one task converts one partition of all
-    of them. Partitions that several dicts need are computed once.
+    One task converts one partition of all frames that have the same number of them. Partitions that
+    several frames need are computed once.
     """
     import dask.dataframe as dd
 
+    frames: dict[int, dict[str, _Partitions]] = {}
+    settled = settle_frames(*(parts.frame for parts in given.values()))
+    for (name, parts), frame in zip(given.items(), settled, strict=True):
+        # `npartitions` is what `repartition` was asked for, which may be more than it can make.
+        frames.setdefault(len(frame.divisions), {})[name] = parts._replace(frame=frame)
     tasks: dict[Any, Any] = {}
     layer = "partitions-" + tokenize(frames)
     made = []
-    for alike in frames:
+    for alike in frames.values():
         first, *others = (parts.frame for parts in alike.values())
         lengths = next((parts.lengths for parts in alike.values() if parts.lengths), None)
         forms: Any = [parts.form for parts in alike.values()]
@@ -614,7 +681,6 @@ def _from_partitions(frames: Sequence[dict[str, _Partitions]]) -> dict[str, da.A
         for key, task in dict(joined.__dask_graph__()).items():
             # `from_delayed` stores aliases under other keys, and fusing would lose them.
             tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
-        # Dask may have joined small Parquet files.
         is_known = lengths is not None and len(lengths) == joined.npartitions
         made.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
     arrays = {}
@@ -671,7 +737,7 @@ def open_blocks(X: Any) -> da.Array:
 def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
     """Return each partition of a dask DataFrame with its rows of a target, as Delayed objects."""
     if y is None:
-        return [(part, None) for part in frame.to_delayed()]
+        return [(part, None) for part in delayed_partitions(frame)]
     found = lazy_arrays(X=open_blocks(frame), y=y)
     found = align_row_chunks(found["X"], y=ravel_column(found["y"], "y"))
     X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(found["X"], found["y"]))

@@ -1,0 +1,138 @@
+"""Dask frames whose partitions have the same rows in every computation.
+
+Dask plans each computation of a frame anew, and the plan depends on what is asked for. It fuses the
+reads of Parquet files if few columns are selected, skips files by a filter, repartitions by the
+size of the selected columns, and lets a shuffle on disk write rows in the order in which threads
+finish. So a position in a frame means nothing until the frame is settled.
+
+Dask has no public way to do this, so this module works on its expressions. It imports
+dask.dataframe, which is slow, and so other modules import it late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import dask.dataframe as dd
+import numpy as np
+from dask.dataframe.dask_expr._collection import new_collection
+from dask.dataframe.dask_expr._expr import Elemwise, Expr, are_co_aligned
+from dask.dataframe.dask_expr._repartition import Repartition
+from dask.dataframe.dask_expr._shuffle import ShuffleBase
+from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
+from dask.task_spec import DataNode
+from dask.utils import get_default_shuffle_method
+
+
+class _SettledReader:
+    """Keeps the optimiser from fusing or skipping files. It still selects columns."""
+
+    _filter_passthrough = False
+    _fusion_compression_factor = 1
+
+
+class _SettledFSSpecReader(_SettledReader, ReadParquetFSSpec):
+    pass
+
+
+class _SettledArrowReader(_SettledReader, ReadParquetPyarrowFS):
+    pass
+
+
+_READERS: dict[Any, Any] = {
+    ReadParquetFSSpec: _SettledFSSpecReader,
+    ReadParquetPyarrowFS: _SettledArrowReader,
+}
+
+
+def settle(*frames: Any) -> list[Any]:
+    """Return dask DataFrames or Series with the same rows, whose partitions no longer change.
+
+    Frames that derive from one source keep sharing it, and have the same partitions. Nothing is
+    read, and Dask's configuration stays as it is.
+    """
+    together: Any = dd.map_partitions(_first, *frames, meta=frames[0]._meta).expr
+    nodes = [*together.walk()]
+    if not any(type(n) in _READERS or _shuffle_parameter(n) or _is_cut_by_size(n) for n in nodes):
+        return [*frames]
+    if any(type(node) is ReadParquetPyarrowFS for node in nodes):
+        together = together.simplify()  # gives this reader its filters, once for all frames
+    # Tuning fixes the number of partitions of a groupby.
+    together = _settle_expression(together, {}).rewrite("tune", {})
+    return [new_collection(each) for each in together.args]
+
+
+def _first(*partitions: Any) -> Any:
+    return partitions[0]
+
+
+def _settle_expression(node: Any, settled: dict[str, Any]) -> Any:
+    if _is_cut_by_size(node):
+        # Sizes depend on the selected columns, and measuring those of all would read them all.
+        return _settle_expression(node.frame, settled)
+    if node._name not in settled:
+        operands = [
+            _settle_expression(each, settled) if isinstance(each, Expr) else each
+            for each in node.operands
+        ]
+        if (name := _shuffle_parameter(node)) is not None:
+            slot = node._parameters.index(name)
+            if (operands[slot] or get_default_shuffle_method()) == "disk":
+                operands[slot] = "tasks"  # deterministic, as is "p2p" on a cluster
+        kind: Any = _READERS.get(type(node), type(node))
+        is_same = all(new is old for new, old in zip(operands, node.operands, strict=True))
+        settled[node._name] = node if is_same and kind is type(node) else kind(*operands)
+    return settled[node._name]
+
+
+def _is_cut_by_size(node: Any) -> bool:
+    return type(node) is Repartition and node.partition_size is not None
+
+
+def _shuffle_parameter(node: Any) -> str | None:
+    """Return the name of the parameter that says how an expression shuffles rows, if it may."""
+    name = "method" if isinstance(node, ShuffleBase) else "shuffle_method"
+    return name if name in node._parameters else None
+
+
+def share_source(frames: Sequence[Any]) -> bool:
+    """Whether frames derive from one frame partition by partition, perhaps through filters."""
+    return bool(are_co_aligned(*(frame.expr for frame in frames)))
+
+
+def have_same_rows(frames: Sequence[Any]) -> bool:
+    """Whether frames are sure to have the same rows once settled, even if computed separately.
+
+    That holds for columns of one frame, unless it was shuffled: the optimiser may move a filter
+    past a sort, which then samples other borders for its partitions.
+    """
+    sources = {}
+    for frame in frames:
+        node = frame.expr
+        while isinstance(node, Elemwise):
+            node = node.dependencies()[0]
+        sources[node._name] = node
+    source, *others = sources.values()
+    return not others and not any(map(_shuffle_parameter, source.walk()))
+
+
+class _PerPartition(Expr):
+    _parameters = ["values"]  # noqa: RUF012 - as in Dask
+    # Dask ignores scalars when it decides whether frames are aligned.
+    _meta = np.int64(0)
+
+    def _divisions(self) -> tuple[None, ...]:
+        return (None,) * (len(self.operand("values")) + 1)
+
+    def _task(self, key: Any, index: int) -> Any:
+        return DataNode(key, self.operand("values")[index])
+
+
+def per_partition(values: Sequence[Any]) -> Any:
+    """Return an argument of `map_partitions` that has another value in each partition.
+
+    Unlike ``partition_info``, it stays right if only some partitions are computed, as by ``head``.
+    Unlike a second frame, it leaves the result aligned with what is derived from it.
+    """
+    return _PerPartition(list(values))

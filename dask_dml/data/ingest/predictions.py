@@ -1,0 +1,47 @@
+"""The dask Series that `predict` returns. Imported late, since dask.dataframe is slow to import."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import dask.array as da
+import dask.dataframe as dd
+import numpy as np
+
+
+class PredictedSeries(dd.Series):
+    """Predictions that are aligned with a frame, and also combine with arrays, by position.
+
+    Dask cannot compute ``y - series`` for an array y, so ``rows``, the same predictions as a dask
+    array, take the place of the Series there.
+    """
+
+    def __init__(self, series: Any, rows: da.Array) -> None:
+        super().__init__(series.expr)
+        self._rows = rows
+
+    def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
+        if not any(map(_is_array, inputs)):
+            return super().__array_ufunc__(numpy_ufunc, method, *inputs, **kwargs)
+        arrays = [each._rows if isinstance(each, PredictedSeries) else each for each in inputs]
+        return getattr(numpy_ufunc, method)(*arrays, **kwargs)
+
+
+def _is_array(values: Any) -> bool:
+    return isinstance(values, np.ndarray | da.Array) and values.ndim > 0
+
+
+def _make_operator(name: str) -> Callable[[Any, Any], Any]:
+    def apply(self: PredictedSeries, other: Any) -> Any:
+        if _is_array(other):
+            return getattr(self._rows, name)(other)
+        return getattr(dd.Series, name)(self, other)
+
+    return apply
+
+
+for _name in ("add", "sub", "mul", "truediv", "radd", "rsub", "rmul", "rtruediv"):
+    setattr(PredictedSeries, f"__{_name}__", _make_operator(f"__{_name}__"))
+for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
+    setattr(PredictedSeries, f"__{_name}__", _make_operator(f"__{_name}__"))
