@@ -95,6 +95,7 @@ class _Vectorizer(SavedWhole, BaseEstimator):
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
         """Fit lazy documents, and return them with the rows of each partition if they are known."""
         super().fit([])
+        self.build_analyzer()  # warns of stop words that can never match
         return documents
 
     def _encode(self, documents: FrameEncoding) -> Any:
@@ -170,13 +171,13 @@ class _WordCounter(_Vectorizer):
     def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
         """Return the function that counts the words of partitions, or None if none is needed."""
         open_documents(documents.frame, self._kinds)  # refuses numbers, and several columns
-        self._validate_params()
-        self._validate_ngram_range()
-        self._validate_vocabulary()
-        # scikit-learn warns of parameters that contradict each other, here and not on the workers.
-        if self.fixed_vocabulary_:
+        # scikit-learn checks the parameters and warns of them, here and not on the workers.
+        if self.vocabulary is not None:
             sklearn_text.CountVectorizer.fit_transform(self, [])
         else:
+            self._validate_params()
+            self._validate_ngram_range()
+            self._validate_vocabulary()
             self._warn_for_unused_params()
             self.build_analyzer()
         if self.fixed_vocabulary_ and not self._has_weights:
