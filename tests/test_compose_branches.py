@@ -187,3 +187,10 @@ def test_a_branch_that_could_not_be_loaded_is_not_saved(tmp_path):
     columns = make_column_transformer((sklearn.preprocessing.MaxAbsScaler(), NUMBERS))
     with pytest.raises(IncompatibleError, match="MaxAbsScaler cannot be saved"):
         dml.save(columns.fit(TICKETS), tmp_path / "columns.zarr")
+
+
+def test_a_table_vectorizer_warns_once_for_all_partitions():
+    columns = make_column_transformer((TableVectorizer(), ["channel"]), SCALED).fit(TICKETS)
+    with pytest.warns(UserWarning, match="channel") as caught:
+        columns.transform(with_empty_partition(TICKETS.assign(channel="fax"))).compute()
+    assert len(caught) == 1

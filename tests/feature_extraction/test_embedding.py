@@ -16,6 +16,7 @@ import pytest
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError, ModelError
 from dask_dml.feature_extraction.text import TextEmbedder
 from dask_dml.linear_model import LogisticRegression
@@ -116,3 +117,13 @@ def test_a_model_that_is_not_there_is_an_error_that_says_what_to_do(tmp_path, mo
     monkeypatch.setitem(sys.modules, "tokenizers", None)
     with pytest.raises(ImportError, match=r"pip install 'dask-dml\[embeddings\]'"):
         TextEmbedder().fit(TEXTS)
+
+
+def test_embeddings_stand_beside_other_columns(vectors, tmp_path):
+    table = pd.DataFrame({"review": TEXTS, "stars": np.arange(6.0)})
+    frame = dd.from_pandas(table, npartitions=2)
+    columns = make_column_transformer((TextEmbedder(), "review"), remainder="passthrough")
+    dml.save(columns.fit(frame), tmp_path / "columns.zarr")
+    rows = dml.load_model(tmp_path / "columns.zarr").transform(frame).compute()
+    np.testing.assert_allclose(rows, np.column_stack([vectors, table["stars"]]), atol=1e-5)
+    assert [*rows.columns] == [*columns.fit_transform(table).columns]

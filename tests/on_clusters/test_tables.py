@@ -9,9 +9,12 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
 from dask_dml.compose import make_column_transformer
+from dask_dml.decomposition import PCA
+from dask_dml.feature_extraction.text import TfidfVectorizer
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
@@ -63,3 +66,30 @@ def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(client, tmp_pa
     alone.fit(whole[["x", "c"]], whole["late"])
     np.testing.assert_allclose(model[1].coef_, alone[1].coef_, atol=1e-6)
     np.testing.assert_allclose(model.predict_proba(frame), alone.predict_proba(whole), atol=1e-6)
+
+
+def test_text_beside_columns_of_merged_parquet_files(client, tmp_path):
+    rng = np.random.default_rng(0)
+    words = rng.choice([f"word{i}" for i in range(50)], (300, 2))
+    table = pd.DataFrame(
+        {
+            "id": range(300),
+            "text": map(" ".join, words),
+            "x": rng.normal(size=300),
+            "k": [0, 1, 2] * 100,
+        }
+    )
+    table = table.assign(y=(table["x"] > 0) * 1, **{f"unused{j}": 0.0 for j in range(12)})
+    shops = pd.DataFrame({"k": [0, 1, 2], "shop": ["a", "b", "c"]})
+    dd.from_pandas(table, npartitions=6).to_parquet(tmp_path, write_index=False)
+    frame = dd.read_parquet(tmp_path)
+    frame = frame[frame["id"] >= 60].merge(shops, on="k")
+    whole = table[table["id"] >= 60].merge(shops, on="k")
+    columns = make_column_transformer(
+        (TfidfVectorizer(), "text"), (TableVectorizer(), ["shop"]), (PCA(1), ["x", "k"])
+    )
+    model = make_pipeline(columns, LogisticRegression(tol=1e-8))
+    expected = clone(model).fit(whole, whole["y"]).predict_proba(whole)
+    np.testing.assert_allclose(
+        model.fit(frame, frame["y"]).predict_proba(frame), expected, atol=1e-4
+    )
