@@ -99,6 +99,7 @@ def compare_models(
 def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.DataFrame:
     main = "log_loss" if is_of_classes else "rmse"
     rows = open_rows(X, y)
+    rows.refuse_pinned("compare_models")
     first = next(iter(models.values()))
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])

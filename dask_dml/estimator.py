@@ -361,7 +361,9 @@ class Estimator(Storable):
                 features = features.rechunk({1: -1})
             return map_rows(function, features, dtype, width)
 
-        return self._apply(apply, rows)
+        result = self._apply(apply, rows)
+        is_transformed = rows.is_pinned and isinstance(self, RowTransformer) and width
+        return rows.dataset.with_features(result) if is_transformed else result
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
@@ -376,7 +378,7 @@ class Estimator(Storable):
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to all features, where their owners are if they have some."""
-        features = rows.features(self)
+        features = rows.dataset.X if rows.is_pinned else rows.features(self)
         self._check_width(features.shape[1])
         keep, found = self._keep_with_owners(rows.X), function(features)
         return found if keep is None else keep(found)

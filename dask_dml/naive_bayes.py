@@ -11,6 +11,7 @@ from functools import partial, reduce
 from operator import add
 from typing import Any, Self
 
+import dask
 import numpy as np
 from numpy.typing import NDArray
 from scipy.special import logsumexp
@@ -20,13 +21,15 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.arrays import Array
 from dask_dml.data.ingest.rows import as_predictions, check_finite, compute_columns
-from dask_dml.engine.query import Block, Query, Sent
+from dask_dml.data.workers import run
+from dask_dml.engine.query import MIN_GROUP_ROWS, Block, Query, Sent
 from dask_dml.engine.survey import Survey, TargetKind, aligned_weight, survey_block
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.estimator import Estimator, undone_on_error
+from dask_dml.linear_model.fitted import mean_of_rows
 from dask_dml.matrix.categorical import CategoricalBlock
 from dask_dml.matrix.rows import compute_moments, take_rows
-from dask_dml.parameters import NotNegative, with_parameters, wrong_argument
+from dask_dml.parameters import NotNegative, with_parameters
 from dask_dml.rows import open_rows
 from dask_dml.runtime import Runtime
 
@@ -74,6 +77,8 @@ class ClassQuery(Query[ClassSums]):
     """Checks all rows, and adds up those of each class."""
 
     feature_names: tuple[str, ...]
+    # Whether a class with so few rows in a block that its sums would reveal them is refused.
+    is_aggregate: bool
 
     reads = frozenset({"X", "y", "sample_weight"})
 
@@ -83,6 +88,13 @@ class ClassQuery(Query[ClassSums]):
         for label, total in zip(survey.classes.tolist(), survey.class_weight, strict=True):
             rows = np.flatnonzero(block.y == label)
             own = None if weight is None else weight[rows]
+            n_rows = len(rows) if own is None else np.count_nonzero(own)
+            if self.is_aggregate and 0 < n_rows < MIN_GROUP_ROWS:
+                raise IncompatibleError(
+                    f"class {label!r} has fewer than {MIN_GROUP_ROWS} rows in block "
+                    f"{block.number}. They must stay with their owner, and their sums would reveal "
+                    "them: write the store with larger chunks, or merge rare classes"
+                )
             X: Any = take_rows(block.X, rows)
             moments = compute_moments(X, own)
             means = moments.moment1 / (total or 1.0)
@@ -129,31 +141,56 @@ class _NaiveBayes(Estimator):
             If values are missing or infinite.
         """
         self._check_arguments()
-        with self._open_run(open_rows(X, y, sample_weight)) as opened:
-            found = opened.executor.ask(ClassQuery(opened.source.feature_names)).total
+        rows = open_rows(X, y, sample_weight)
+        with self._open_run(rows) as opened:
+            query = ClassQuery(opened.source.feature_names, is_aggregate=rows.is_pinned)
+            found = opened.executor.ask(query).total
         if found.survey.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         self.classes_, self.class_count_ = found.survey.classes, found.survey.class_weight
         self.n_passes_ = 1.0
-        self._learn([found.by_label[label] for label in self.classes_.tolist()], found.survey)
+        classes = [found.by_label[label] for label in self.classes_.tolist()]
+        self._learn(classes, found.survey, rows.dtype)
         return self
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
         """Learn from further rows, which fit into the memory of this process; see scikit-learn."""
+        X, y, sample_weight = dask.compute(X, y, sample_weight, traverse=False)
         super().partial_fit(X, y, classes, sample_weight)
         self.n_passes_ = 1.0
         return self
 
-    def _learn(self, classes: Sequence[ColumnSums], survey: Survey) -> None:
-        """Set the other fitted attributes from the sums of each class."""
+    def _learn(self, classes: Sequence[ColumnSums], survey: Survey, dtype: Any) -> None:
+        """Set the other fitted attributes from the sums of each class; X has this ``dtype``."""
         raise NotImplementedError
+
+    def _result_dtype(self, X: Any) -> np.dtype[Any]:
+        """Return the type of the probabilities of some rows."""
+        return np.dtype(np.float64)
+
+    def _check_priors(self, name: str) -> Array:
+        """Return the argument that has the prior probability of each class, or refuse it."""
+        priors, n_classes = np.asarray(getattr(self, name), np.float64), len(self.classes_)
+        if priors.shape != (n_classes,):
+            fault = "Number of priors must match number of classes"
+        elif priors.min() < 0.0:
+            fault = "Priors must be non-negative"
+        elif name == "priors" and not np.isclose(priors.sum(), 1.0):
+            fault = "The sum of the priors should be 1"
+        else:
+            return priors
+        raise ValueError(
+            f"{fault}: {type(self).__name__}({name}=...) must be {n_classes} shares, one for each "
+            f"class, that add up to 1, got {getattr(self, name)!r}"
+        )
 
     def _map(self, form: Callable[[Array], Any], X: Any, dtype: Any, width: int = 0) -> Any:
         """Apply a function to the logarithms of P(row, class), shape (n, K)."""
         check_is_fitted(self)
         model: Any = object.__new__(type(self))  # without the history
         vars(model).update({f"{n}_": getattr(self, f"{n}_").copy() for n in self._fitted})
-        return self._map_rows(partial(_apply, form, model, self._column_names()), X, dtype, width)
+        apply = partial(_apply, form, model, self._column_names(), dtype)
+        return self._map_rows(apply, X, dtype, width)
 
     def predict(self, X: Any) -> Any:
         """Return the likeliest class of each row (n,); lazy for lazy rows."""
@@ -164,29 +201,33 @@ class _NaiveBayes(Estimator):
     def predict_joint_log_proba(self, X: Any) -> Any:
         """Return the logarithms of the probabilities of row and class together (n, K)."""
         check_is_fitted(self)
-        return self._map(np.asarray, X, np.float64, len(self.classes_))
+        return self._map(np.asarray, X, self._result_dtype(X), len(self.classes_))
 
     def predict_log_proba(self, X: Any) -> Any:
         """Return the logarithms of the probabilities of the classes for rows (n, K)."""
         check_is_fitted(self)
-        return self._map(_normalise, X, np.float64, len(self.classes_))
+        return self._map(_normalise, X, self._result_dtype(X), len(self.classes_))
 
     def predict_proba(self, X: Any) -> Any:
         """Return the probabilities of the classes for rows (n, K)."""
         check_is_fitted(self)
-        return self._map(_compute_probabilities, X, np.float64, len(self.classes_))
+        return self._map(_compute_probabilities, X, self._result_dtype(X), len(self.classes_))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
+        if keep := self._keep_with_owners(X):
+            return float(run([mean_of_rows(self.predict(X) == y, weight, keep)], is_local=False)[0])
         found = compute_columns(y_true=y, y_pred=self.predict(X), sample_weight=weight)
         return float(accuracy_score(**found))
 
 
-def _apply(form: Callable[[Array], Any], model: Any, names: Sequence[str], X: Any) -> Any:
+def _apply(
+    form: Callable[[Array], Any], model: Any, names: Sequence[str], dtype: Any, X: Any
+) -> Any:
     found = model._joint_log_likelihood(X.to_csr() if isinstance(X, CategoricalBlock) else X)
     check_finite(found, X, names)
-    return form(found)
+    return form(found).astype(dtype, copy=False)
 
 
 def _find_labels(classes: NDArray[Any], joint: Array) -> NDArray[Any]:
@@ -232,7 +273,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     _fitted = ("theta", "var", "class_count", "class_prior")
     _fitted_numbers = ("epsilon", "n_passes")
 
-    def _learn(self, classes: Sequence[ColumnSums], survey: Survey) -> None:
+    def _learn(self, classes: Sequence[ColumnSums], survey: Survey, dtype: Any) -> None:
         whole, weight = reduce(add, classes), self.class_count_
         self.epsilon_ = self.var_smoothing * float(whole.scatter.max()) / whole.weight
         self.theta_ = np.stack([each.means for each in classes])
@@ -240,14 +281,18 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         self.var_ = scatter / np.where(weight > 0.0, weight, 1.0)[:, None] + self.epsilon_
         self.class_prior_ = weight / whole.weight
         if self.priors is not None:
-            self.class_prior_ = shares = np.asarray(self.priors, np.float64)
-            is_whole = np.isclose(shares.sum(), 1.0) and shares.min() >= 0.0
-            if shares.shape != weight.shape or not is_whole:
-                words = f"{len(weight)} shares, one for each class, that add up to 1"
-                raise wrong_argument(self, "priors", words)
+            self.class_prior_ = self._check_priors("priors")
+        for name in self._fitted:
+            setattr(self, f"{name}_", getattr(self, f"{name}_").astype(dtype))
+
+    def _result_dtype(self, X: Any) -> np.dtype[Any]:
+        return np.result_type(open_rows(X).dtype, self.theta_.dtype)
 
     def _joint_log_likelihood(self, X: Any) -> Array:
-        means, variances = self.theta_, np.maximum(self.var_, _TINY)
+        means = self.theta_.astype(np.float64)
+        variances, priors = (
+            np.maximum(each, _TINY, dtype=np.float64) for each in (self.var_, self.class_prior_)
+        )
         if isinstance(X, np.ndarray):
             pairs = zip(means, variances, strict=True)
             squares = np.stack([((X - m) ** 2 / v).sum(axis=1) for m, v in pairs], axis=1)
@@ -255,7 +300,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
             squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
             squares = squares + (means**2 / variances).sum(axis=1)
         scales = np.log(2.0 * np.pi * variances).sum(axis=1)
-        return np.asarray(np.log(np.maximum(self.class_prior_, _TINY)) - 0.5 * (scales + squares))
+        return np.asarray(np.log(priors) - 0.5 * (scales + squares))
 
 
 @with_parameters
@@ -286,7 +331,9 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     _fitted = ("feature_count", "feature_log_prob", "class_count", "class_log_prior")
     _fitted_numbers = ("n_passes",)
 
-    def _learn(self, classes: Sequence[ColumnSums], survey: Survey) -> None:
+    def _learn(self, classes: Sequence[ColumnSums], survey: Survey, dtype: Any) -> None:
+        if self.class_prior is not None:
+            self._check_priors("class_prior")
         if survey.lower.min() < 0.0:
             column = self._column_names()[int(survey.lower.argmin())]
             raise DataError(

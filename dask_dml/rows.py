@@ -14,13 +14,14 @@ from numpy.typing import NDArray
 from sklearn.utils.validation import check_array, check_X_y
 
 from dask_dml.data.columns.encoders import NamedBlock
-from dask_dml.data.ingest.columns import default_names, plain_values
+from dask_dml.data.ingest.columns import default_names, float_type, plain_values
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     align_row_chunks,
     column_names,
     in_pieces,
     is_dask_frame,
+    is_frame,
     known_lengths,
     lazy_arrays,
     map_rows,
@@ -30,11 +31,11 @@ from dask_dml.data.ingest.rows import (
     unwrap_array,
 )
 from dask_dml.data.layout.grid import choose_grid
-from dask_dml.data.owners.dataset import OwnedDataset, require_target
+from dask_dml.data.owners.dataset import OwnedDataset, TransformedRows, require_target
 from dask_dml.data.selection import add_to_frames
 from dask_dml.data.source import ArraySource, Source, dask_source
 from dask_dml.engine.survey import TEXT_ADVICE, TargetKind
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.matrix.rows import as_csr, is_csr, matrix_nbytes
 
 # `choose_grid` aims at a 32nd of the memory that it is given. Blocks of NumPy input go to workers
@@ -86,6 +87,8 @@ def open_rows(
         from dask_dml.data.dataset import open_dataset
 
         X = open_dataset(X)
+    elif isinstance(X, TransformedRows):
+        X = X.joined
     elif not _is_dataset(X):
         X = unwrap_array(X, argument)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
@@ -129,6 +132,31 @@ class Rows:
         """Whether the features are computed block by block when they are needed."""
         return self.dataset is not None or is_dask_collection(self.X)
 
+    @property
+    def is_pinned(self) -> bool:
+        """Whether these are parties' data, which only their own workers may read."""
+        return any(owner.is_pinned for owner in getattr(self.dataset, "owners", ()))
+
+    def refuse_pinned(self, what: str) -> None:
+        """Refuse parties' data for something that would take values of single rows elsewhere."""
+        if self.is_pinned:
+            parties = ", ".join(repr(owner.name) for owner in self.dataset.owners)
+            raise IncompatibleError(
+                f"{what} needs values of single rows, and those of {parties} must stay with their "
+                "owners: have each party do this on its own store"
+            )
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The float type of the features: float32 if they are, and otherwise float64."""
+        X = self.X if self.dataset is None else self.dataset.X
+        if isinstance(X, list | tuple):
+            return np.dtype(np.float64)
+        if is_frame(X) or is_dask_frame(X):
+            return float_type(X.dtypes if X.ndim == 2 else [X.dtype])
+        dtype = X.dtype if hasattr(X, "dtype") else self.features().dtype
+        return np.dtype(np.float32 if dtype == np.float32 else np.float64)
+
     @cached_property
     def names(self) -> list[str] | None:
         """Names of the columns, if they have any."""
@@ -139,7 +167,7 @@ class Rows:
 
     def without_target(self) -> Rows:
         """Return the rows with a target of zeros, for models that learn from features alone."""
-        X = self.features()
+        X = self.dataset.X if self.is_pinned else self.features()
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
         else:
@@ -165,7 +193,9 @@ class Rows:
 
         Blocks are NumPy arrays, CSR matrices or codes of categories. scikit-learn checks those in
         this process, and its errors name the estimator. `map_rows` applies a function to either.
+        Parties' data is refused, since Dask would compute the array on any worker.
         """
+        self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
         if self.is_lazy:
             return lazy_arrays(X=self.X if self.dataset is None else self.dataset.X)["X"]
         if isinstance(self.X, NamedBlock):

@@ -39,7 +39,7 @@ class Runtime:
     client : distributed.Client, "local" or None
         A client: on its cluster. "local": in this process, with all its cores. None: on the
         cluster of the current client if there is one, otherwise in this process; a fit that is
-        itself a Dask task runs in its process.
+        itself a Dask task runs in its process. In a pickle, a client becomes None.
     faults : FaultPolicy, optional
         Handling of workers that fall silent, die or leave.
     topology : {"master-worker", "peer-to-peer", "hybrid"}
@@ -129,6 +129,13 @@ class Runtime:
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         # sklearn.clone copies arguments deeply; a connection is shared, not copied.
         return self
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A connection cannot be pickled, and a fitted model outlives its cluster.
+        return vars(self) | ({"client": None} if isinstance(self.client, Client) else {})
 
     def executor(
         self, source: Source, run_id: str, expected_rounds: int = USUAL_ROUNDS

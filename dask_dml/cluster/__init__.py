@@ -1,4 +1,4 @@
-"""Clustering: `k_means` has the estimator, `solving` its method, and `kernel` the compiled part."""
+"""Clustering: `k_means` has the estimator, and `seeding`, `solving` and `kernel` its method."""
 
 from typing import TYPE_CHECKING
 

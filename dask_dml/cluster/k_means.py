@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
+from copy import copy, deepcopy
 from dataclasses import field
 from functools import partial
 from numbers import Integral
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, ClusterMixin
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state, check_scalar
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml.arrays import Array
-from dask_dml.cluster.solving import Assignment, Lloyd, Nearest, Seeding, measure_distances2
+from dask_dml.cluster.seeding import Seeding, Splitting, Starts, check_centers
+from dask_dml.cluster.solving import Inertia, Lloyd, Nearest, PartyLloyd, measure_distances2
 from dask_dml.containers import RowTransformer
 from dask_dml.data.ingest.rows import as_predictions, check_finite
+from dask_dml.engine.query import MIN_GROUP_ROWS
 from dask_dml.engine.solver import InTurn, Solver
 from dask_dml.engine.survey import Survey
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.estimator import Estimator, RunParameters, ask, train
 from dask_dml.parameters import NotNegative, check_choice, no_effect, with_parameters
+from dask_dml.rows import open_rows
 
 
 @with_parameters
@@ -32,14 +38,18 @@ class KMeans(
     """Groups rows around centres, so that their squared distances to the nearest one are small.
 
     Rows are read once in each round, and never brought together. Labels and distances of lazy rows
-    are lazy.
+    are lazy. Sparse rows stay sparse.
+
+    Parties' rows are not sampled: initial centres come from splitting clusters, and each block
+    leaves a cluster out of its sums if it has fewer than three rows in it.
 
     Parameters
     ----------
     n_clusters : int
-    init : {"k-means||", "k-means++"} or array-like of shape (n_clusters, p)
-        Where centres begin. Both names stand for k-means||, which is k-means++ for many rows: it
-        starts on a sample, to which rows far from all others were added.
+    init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
+        Where centres begin. The first two names stand for k-means||, which is k-means++ for many
+        rows: it starts on a sample, to which rows far from all others were added. "random" picks
+        rows of a sample, and ``init(sample, n_clusters, random_state)`` returns centres for one.
     n_init : int or "auto"
         Number of starts on that sample, the best of which goes on with all rows; "auto" is 10.
     max_iter : int
@@ -49,12 +59,16 @@ class KMeans(
         columns, or less.
     random_state : int, RandomState or None
         Seed of the draws; None is 0.
+    algorithm : {"lloyd", "elkan", "full", "auto"}
+        Names in scikit-learn and dask-ml for ways to the same result; Lloyd's is always used.
 
     Attributes
     ----------
     cluster_centers_ : ndarray of shape (n_clusters, p)
+        float32 if the rows are. Sums are always computed in float64.
     labels_ : array of shape (n,)
-        Cluster of each row; lazy for lazy rows, and not kept in a saved model.
+        Cluster of each row; not kept in a saved model. For lazy rows it is lazy, and not kept in a
+        pickle either, since it refers to the rows.
     inertia_ : float
         Weighted sum of the squared distances of the rows to their nearest centres.
 
@@ -78,7 +92,7 @@ class KMeans(
     random_state: Any = None
     verbose: Any = no_effect(0)
     copy_x: Any = no_effect(True)
-    algorithm: Any = no_effect("lloyd")
+    algorithm: Literal["lloyd", "elkan", "full", "auto"] = no_effect("lloyd")
 
     _fitted = ("cluster_centers",)
     _fitted_numbers = ("inertia", "n_iter", "n_passes")
@@ -103,10 +117,20 @@ class KMeans(
         DataError
             If there are fewer rows than clusters, or values that are missing or infinite.
         """
-        state = train(self, self._make_solver, X, None, sample_weight)
-        last = state.second if isinstance(self.init, str) else state
-        self.cluster_centers_, self.inertia_ = last.centers, last.value
+        rows = open_rows(X)
+        state = train(self, partial(self._make_solver, rows.is_pinned), rows.X, None, sample_weight)
+        last = state if self._has_centers else state.second
+        self.cluster_centers_, self.inertia_ = last.centers.astype(rows.dtype), last.value
         self.labels_ = self.predict(X)
+        if last.n_filled < self.n_clusters:
+            hidden = f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
+            warnings.warn(
+                f"Number of distinct clusters ({last.n_filled}) found smaller than n_clusters "
+                f"({self.n_clusters}). Possibly due to duplicate points in X"
+                f"{hidden if rows.is_pinned else ''}. Ask for fewer clusters",
+                ConvergenceWarning,
+                stacklevel=2,
+            )
         return self
 
     def predict(self, X: Any) -> Any:
@@ -119,12 +143,38 @@ class KMeans(
         """Return the distance of each row to each centre (n, n_clusters); lazy for lazy rows."""
         check_is_fitted(self)
         centers, names = self.cluster_centers_, self._column_names()
-        find = partial(_measure_distances, centers=centers, names=names)
-        return self._map_rows(find, X, np.float64, len(centers))
+        dtype = np.result_type(open_rows(X).dtype, centers.dtype)
+        measure = partial(_measure_distances, centers=centers, names=names, dtype=dtype)
+        return self._map_rows(measure, X, dtype, len(centers))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the inertia of some rows, times -1."""
-        return -ask(self, Assignment(self.cluster_centers_), X, None, sample_weight).inertia
+        check_is_fitted(self)
+        return -float(ask(self, Inertia(self.cluster_centers_), X, None, sample_weight))
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The graph of lazy labels holds the training rows, or futures of a cluster.
+        state = super().__getstate__()
+        return {k: v for k, v in state.items() if k != "labels_" or isinstance(v, np.ndarray)}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        # Unlike a pickle, a copy keeps lazy labels.
+        copied = memo[id(self)] = copy(self)
+        copied.__dict__.update(deepcopy(vars(self), memo))
+        return copied
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.transformer_tags.preserves_dtype = ["float64", "float32"]
+        return tags
+
+    @property
+    def _has_centers(self) -> bool:
+        return not (isinstance(self.init, str) or callable(self.init))
+
+    @property
+    def _n_init(self) -> int:
+        return 1 if self._has_centers else 10 if self.n_init == "auto" else int(self.n_init)
 
     @property
     def _n_features_out(self) -> int:
@@ -137,27 +187,41 @@ class KMeans(
             if not (name == "n_init" and value == "auto"):
                 check_scalar(value, f"KMeans({name}=...)", Integral, min_val=1)
         if isinstance(self.init, str | None):
-            check_choice(self, "init", "k-means||", "k-means++")
+            check_choice(self, "init", "k-means||", "k-means++", "random")
+        if self.algorithm == "elkan" and self.n_clusters == 1:
+            warnings.warn(
+                "algorithm='elkan' doesn't make sense for a single cluster: leave algorithm out",
+                RuntimeWarning,
+                stacklevel=4,
+            )
 
-    def _make_solver(self, survey: Survey) -> Solver[Any]:
+    def _make_solver(self, is_pinned: bool, survey: Survey) -> Solver[Any]:
         if survey.n_rows < self.n_clusters:
             raise DataError(
                 f"n_samples={survey.n_rows} should be >= n_clusters={self.n_clusters}: give "
                 "KMeans more rows, or ask for fewer clusters"
             )
         least_move2 = self.tol * float(survey.variance.mean())
-        if not isinstance(self.init, str):
-            centers, shape = np.array(self.init, np.float64), (self.n_clusters, len(survey.mean))
-            if centers.shape != shape or not np.isfinite(centers).all():
-                raise ValueError(
-                    f"KMeans(init=...) must have finite numbers of shape {shape}, a centre for "
-                    f"each cluster, got shape {centers.shape}"
+        lloyd = PartyLloyd if is_pinned else Lloyd
+        if self._has_centers:
+            if self.n_init not in ("auto", self._n_init):
+                warnings.warn(
+                    "Explicit initial center position passed: performing only one init in KMeans "
+                    f"instead of n_init={self.n_init}. Leave n_init out",
+                    RuntimeWarning,
+                    stacklevel=4,
                 )
-            return Lloyd(centers, self.max_iter, least_move2)
-        n_starts = 10 if self.n_init == "auto" else int(self.n_init)
+            centers = check_centers(self.init, self.n_clusters, len(survey.mean))
+            return lloyd(centers, self.max_iter, least_move2)
+        if is_pinned and callable(self.init):
+            raise IncompatibleError(
+                "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
+                "owners: leave init out, or give the initial centers as an array"
+            )
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
-        seeding = Seeding(self.n_clusters, survey, n_starts, seed)
-        return InTurn(seeding, lambda found: Lloyd(found.centers, self.max_iter, least_move2))
+        starts = Starts(self.init, self.n_clusters, self._n_init, self.max_iter, seed)
+        seeding = Splitting(starts, survey) if is_pinned else Seeding(starts, survey)
+        return InTurn(seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, least_move2))
 
 
 def _find_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
@@ -166,7 +230,7 @@ def _find_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int
     return nearest.labels
 
 
-def _measure_distances(X: Any, centers: Array, names: Sequence[str]) -> Array:
+def _measure_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:
     distance2 = measure_distances2(X, centers)
     check_finite(distance2, X, names)
-    return np.asarray(np.sqrt(distance2))
+    return np.asarray(np.sqrt(distance2), dtype)

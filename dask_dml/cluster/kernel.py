@@ -1,4 +1,4 @@
-"""Compiled assignment of dense rows to their nearest centres; `matrix.kernels` has the rules."""
+"""Compiled assignment of rows to their nearest centres; `matrix.kernels` has the rules."""
 
 from __future__ import annotations
 
@@ -11,23 +11,27 @@ from numba import types
 from numpy.typing import NDArray
 
 from dask_dml.arrays import Array
-from dask_dml.matrix.kernels.compiling import compiled
+from dask_dml.matrix.kernels.compiling import changed, compiled, read_only
 from dask_dml.matrix.kernels.lanes import LANES, first_of, load, spread, total
 from dask_dml.matrix.kernels.products import add_tile
+from dask_dml.matrix.rows import Csr, implicit_rows, split_center
 
 
 def assign_rows(
     pieces: Iterable[Array],
     weight: Array | None,
     centers: Array,
+    origin: Array,
     labels: NDArray[np.int32],
     distance2: Array,
 ) -> tuple[Array, Array]:
     """Write the number of each row's nearest centre, the first of several, and the distance to it.
 
-    ``pieces`` have all rows, of shape (n, p). The others have the shapes (n,), but centres (k, p).
-    Distances are squared. Returns the weights (k,) and the weighted sums (k, p) of the clusters.
+    ``pieces`` have all rows, of shape (n, p), and are overwritten. The others have the shapes (n,),
+    but centres (k, p) and the origin (p,). Distances are squared. Returns the weights (k,) of the
+    clusters, and the weighted sums (k, p) of their rows minus the origin.
     """
+    centers = centers - origin
     k, p = centers.shape
     n_panels, start = -(-k // LANES), 0
     padded = np.zeros((n_panels * LANES, p))
@@ -41,25 +45,25 @@ def assign_rows(
     for rows in pieces:
         own = slice(start, start + len(rows))
         part = np.empty(0) if weight is None else weight[own]
-        _kernel()(rows, part, *of_centers, *sums, labels[own], distance2[own])
+        _kernel()(rows, part, origin, *of_centers, *sums, labels[own], distance2[own])
         start = own.stop
     return sums
 
 
 @functools.cache
 def _kernel() -> Any:
-    matrix = types.Array(types.float64, 2, "C", readonly=True)
     vector = types.Array(types.float64, 1, "C", readonly=True)
     panels = types.Array(types.float64, 3, "C", readonly=True)
     sums, sums2 = types.Array(types.float64, 1, "C"), types.Array(types.float64, 2, "C")
     labels = types.Array(types.int32, 1, "C")
-    signature = types.void(matrix, vector, panels, vector, vector, sums, sums2, labels, sums)
+    signature = types.void(sums2, vector, vector, panels, vector, vector, sums, sums2, labels, sums)
     return compiled(_assign, signature)
 
 
 def _assign(
     rows: Array,
     weight: Array,
+    origin: Array,
     panels: Array,
     half_squares: Array,
     centers: Array,
@@ -77,6 +81,9 @@ def _assign(
         n = min(LANES, n_rows - start)
         for r in range(LANES):
             scores[r] = half_squares
+        for i in range(start, start + n):
+            for j in range(p):
+                rows[i, j] -= origin[j]
         if n < LANES:
             edge[:n] = rows[start:]
         for g in range(n_panels):
@@ -109,3 +116,74 @@ def _assign(
             weights[nearest] += w
             for j in range(p):
                 sums[nearest, j] += w * rows[i, j]
+
+
+def assign_sparse_rows(
+    X: Csr,
+    weight: Array | None,
+    centers: Array,
+    origin: Array,
+    labels: NDArray[np.int32],
+    distance2: Array,
+) -> tuple[Array, Array]:
+    """Do the same as `assign_rows` for canonical CSR rows, using only their stored values."""
+    # A feature that is zero in some rows is not far from zero, relative to its spread.
+    _, unshifted = split_center(implicit_rows(X), origin)
+    shift = origin - unshifted
+    by_feature = np.subtract(centers.T, shift[:, None], order="C")
+    weights, sums = np.zeros(len(centers)), np.zeros(centers.shape)
+    rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
+    kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
+    kernel(*rows, shift, by_feature, weights, sums, labels, distance2)
+    for mass, own in zip(weights, sums, strict=True):
+        own -= mass * unshifted
+    return weights, sums
+
+
+@functools.cache
+def _sparse_kernel(value: Any, index: Any) -> Any:
+    rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1)
+    results = changed(1), changed(2), changed(1, types.int32), changed(1)
+    return compiled(_assign_sparse, types.void(*rows, read_only(1), read_only(2), *results))
+
+
+def _assign_sparse(
+    data: Any,
+    indices: Any,
+    indptr: Any,
+    weight: Array,
+    shift: Array,
+    centers: Array,
+    weights: Array,
+    sums: Array,
+    labels: NDArray[np.int32],
+    distance2: Array,
+) -> None:
+    p, k = centers.shape
+    squares, scores = np.zeros(k), np.empty(k)
+    for j in range(p):
+        for c in range(k):
+            squares[c] += centers[j, c] * centers[j, c]
+    for i in range(len(labels)):
+        for c in range(k):
+            scores[c] = 0.5 * squares[c]
+        for at in range(indptr[i], indptr[i + 1]):
+            j = indices[at]
+            x = data[at] - shift[j]
+            for c in range(k):
+                scores[c] -= x * centers[j, c]
+        nearest = 0
+        for c in range(1, k):
+            if scores[c] < scores[nearest]:
+                nearest = c
+        w = weight[i] if len(weight) > 0 else 1.0
+        # Summed in the order of `squares`, so that a row on its centre has the distance 0.
+        near, covered = 0.0, 0.0
+        for at in range(indptr[i], indptr[i + 1]):
+            j = indices[at]
+            x, center = data[at] - shift[j], centers[j, nearest]
+            near += (x - center) * (x - center)
+            covered += center * center
+            sums[nearest, j] += w * x
+        labels[i], distance2[i] = nearest, near + max(squares[nearest] - covered, 0.0)
+        weights[nearest] += w

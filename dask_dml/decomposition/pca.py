@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 import dask.array as da
 import numpy as np
 import sklearn.decomposition
+from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin
 from sklearn.decomposition._pca import _infer_dimension
 from sklearn.utils import check_random_state
@@ -24,11 +25,13 @@ from dask_dml.data.owners.dataset import OwnedDataset
 from dask_dml.decomposition.solving import MOST_GRAM_COLUMNS, Directions, ProjectedSums, Projection
 from dask_dml.engine.blas import single_threaded_blas
 from dask_dml.engine.query import KnownSums
-from dask_dml.engine.survey import TargetKind
+from dask_dml.engine.survey import Survey, TargetKind
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.estimator import Estimator, RunParameters
+from dask_dml.linear_model.fitted import mean_of_rows
 from dask_dml.linear_model.objective.queries import LinearSurveyQuery
-from dask_dml.matrix.rows import design_blocks, score_blocks
+from dask_dml.matrix.categorical import CategoricalBlock
+from dask_dml.matrix.rows import as_csr, design_blocks, implicit_rows, score_blocks, split_center
 from dask_dml.matrix.statistics import ColumnStatistics
 from dask_dml.parameters import Count, NotNegative, no_effect, with_parameters, wrong_argument
 from dask_dml.rows import Rows, open_rows
@@ -62,7 +65,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     ----------
     components_ : ndarray of shape (n_components, p)
         Directions, the one with the largest singular value first. The largest entry of each is
-        positive.
+        positive. `PCA` and `TruncatedSVD` have float32 arrays if the rows are float32.
     explained_variance_, explained_variance_ratio_ : ndarray of shape (n_components,)
         Variance of the rows along each component, and its share of the variance of all columns.
     singular_values_ : ndarray of shape (n_components,)
@@ -83,6 +86,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     )  # fmt: skip
     _fitted_numbers: tuple[str, ...] = ("n_iter", "n_passes")
     _is_centered: ClassVar[bool] = True
+    _keeps_float32: ClassVar[bool] = True
     whiten = False  # a parameter of `PCA`
 
     def fit(self, X: Any, y: Any = None) -> Self:
@@ -105,10 +109,20 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             If there are fewer rows or columns than components, or values that are missing or
             infinite.
         """
-        found = self._decompose(open_rows(X))
-        self._learn(found)
-        self._check_rank(int(found.columns.n_finite))
+        rows = open_rows(X)
+        decomposed = self._decompose(rows)
+        self._learn(decomposed)
+        self._check_rank(int(decomposed.columns.n_finite))
+        if self._keeps_float32 and rows.dtype == np.float32:
+            for name in self._fitted:
+                setattr(self, f"{name}_", getattr(self, f"{name}_").astype(np.float32))
         return self
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        if self._keeps_float32:
+            tags.transformer_tags.preserves_dtype = ["float64", "float32"]
+        return tags
 
     def _learn(self, found: Decomposed, n_known: int | None = None) -> None:
         """Set the attributes; ``n_known`` is the number of components if it is decided."""
@@ -117,8 +131,9 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     def transform(self, X: Any) -> Any:
         """Return the components of each row (n, n_components); lazy for lazy rows."""
         check_is_fitted(self)
-        project = self._projection(self._lengths)
-        return self._map_rows(project, X, np.float64, (self._n_features_out,))
+        dtype = self._result_dtype(open_rows(X))
+        project = self._projection(self._lengths, dtype)
+        return self._map_rows(project, X, dtype, (self._n_features_out,))
 
     def inverse_transform(self, X: Any) -> Any:
         """Return the rows (n, p) that have some components (n, n_components); lazy for lazy X.
@@ -137,33 +152,37 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             features = features.rechunk({1: -1})
         # The mean is the intercept of each column.
         vectors = np.column_stack([self.components_.T * self._lengths, self._center])
-        restore = partial(_project, vectors=vectors, mean=np.zeros(len(names)), names=names)
+        dtype, zeros = self._result_dtype(rows), np.zeros(len(names))
+        restore = partial(_project, vectors=vectors, mean=zeros, names=names, dtype=dtype)
         columns = getattr(self, "feature_names_in_", range(self.n_features_in_))
         if has_partitions(rows.X):
-            found: Any = map_frame(restore, rows.X, np.float64, columns)
+            found: Any = map_frame(restore, rows.X, dtype, columns)
         else:
-            found = map_rows(restore, features, np.float64, len(columns))
+            found = map_rows(restore, features, dtype, len(columns))
         return like_rows(found, X, self, columns)
+
+    def _result_dtype(self, rows: Rows) -> np.dtype[Any]:
+        return np.result_type(rows.dtype, self.components_.dtype)
 
     @property
     def _center(self) -> Array:
-        return np.asarray(getattr(self, "mean_", np.zeros(self.n_features_in_)))
+        return np.asarray(getattr(self, "mean_", np.zeros(self.n_features_in_)), np.float64)
 
     @property
     def _lengths(self) -> Array:
         """Return the factors that ``whiten`` takes out of the components of rows."""
-        deviation = np.sqrt(self.explained_variance_)
-        least = np.finfo(np.float64).eps
+        deviation = np.sqrt(self.explained_variance_, dtype=np.float64)
+        least = np.finfo(self.components_.dtype).eps
         return np.maximum(deviation, least) if self.whiten else np.ones(len(deviation))
 
     @property
     def _n_features_out(self) -> int:
         return len(self.components_)
 
-    def _projection(self, lengths: Array) -> partial[Array]:
+    def _projection(self, lengths: Array, dtype: Any) -> partial[Array]:
         """Return the function that projects rows on the components, divided by their lengths."""
         vectors, names = self.components_ / lengths[:, None], self._column_names()
-        return partial(_project, vectors=vectors, mean=self._center, names=names)
+        return partial(_project, vectors=vectors, mean=self._center, names=names, dtype=dtype)
 
     def _count_wanted(self, n_rows: int, n_columns: int) -> int:
         """Return how many directions are needed, or refuse the number of components."""
@@ -204,13 +223,16 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
             total = float(scatters.sum() + offset @ offset)
             seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max))
-            solver = Directions(
-                mean, total, scale, offset, n_wanted, n_vectors, self._max_iter, self.tol, seed
-            )
+            used = None if has_scatter else _select_used_columns(facts, n_vectors)
+            kept = slice(None) if used is None else used
+            limits = n_wanted, n_vectors, self._max_iter, self.tol
+            solver = Directions(mean[kept], total, scale, offset[kept], *limits, seed, used)
             state, self.n_passes_ = opened.train(solver, opened.describe(name), survey)
         self.n_iter_ = state.n_iter
         columns = ColumnStatistics(n_finite=n_rows, mean=mean, scatter=scatters)
-        return Decomposed(columns, state.vectors, state.squares)
+        vectors = np.zeros((len(state.vectors), n_columns))
+        vectors[:, kept] = state.vectors
+        return Decomposed(columns, vectors, state.squares)
 
     def _check_rank(self, n_rows: int) -> None:
         """Warn if rows vary in fewer directions than components were asked for."""
@@ -228,13 +250,23 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             )
 
 
+def _select_used_columns(survey: Survey, n_least: int) -> NDArray[np.intp] | None:
+    """Return the columns of sparse rows that are not all zero, at least ``n_least``; None for all.
+
+    Hashed words leave most columns empty, and directions are zero in those.
+    """
+    is_used = (survey.lower != 0.0) | (survey.upper != 0.0)
+    is_used[:n_least] |= np.count_nonzero(is_used) < n_least
+    return np.flatnonzero(is_used) if survey.longest_row and not is_used.all() else None
+
+
 def _with_signs(vectors: Array) -> Array:
     """Return a copy in which the largest entry of each vector is positive, as in scikit-learn."""
     return np.asarray(svd_flip(None, vectors, u_based_decision=False)[1])
 
 
-def _project(X: Any, vectors: Array, mean: Array, names: tuple[str, ...]) -> Array:
-    found = np.empty((X.shape[0], len(vectors)))
+def _project(X: Any, vectors: Array, mean: Array, names: tuple[str, ...], dtype: Any) -> Array:
+    found = np.empty((X.shape[0], len(vectors)), dtype)
     with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports them
         for own, scores in score_blocks(X, vectors, mean):
             found[own] = scores
@@ -256,6 +288,9 @@ class PCA(_Decomposition):
         explain at least, "mle" has the number estimated (Minka 2000), and None keeps all.
     whiten : bool
         Scale the components of rows to variance 1.
+    svd_solver : {"auto", "full", "covariance_eigh", "arpack", "randomized", "tsqr"}
+        The method here is always the same. As in scikit-learn, "arpack" with
+        ``n_components=None`` leaves out the last component.
     iterated_power : int or "auto"
         Most power iterations beyond 2,000 columns, at least 4; "auto" is 7.
 
@@ -282,9 +317,7 @@ class PCA(_Decomposition):
     n_components: Any = field(default=None, kw_only=False)
     copy: Any = no_effect(True)
     whiten: bool = False
-    svd_solver: Literal["auto", "full", "covariance_eigh", "arpack", "randomized", "tsqr"] = (
-        no_effect("auto")
-    )
+    svd_solver: Literal["auto", "full", "covariance_eigh", "arpack", "randomized", "tsqr"] = "auto"
     tol: NotNegative = 0.0
     iterated_power: Any = "auto"
     n_oversamples: Count = 10
@@ -305,7 +338,7 @@ class PCA(_Decomposition):
         if wanted == "mle":
             wanted = _infer_dimension(squares / (n_rows - 1), n_rows)
         elif wanted is None:
-            wanted = min(n_rows, len(squares))
+            wanted = min(n_rows, len(squares)) - (self.svd_solver == "arpack")
         elif not isinstance(wanted, Integral):
             shares = np.cumsum(squares) / (squares.sum() or 1.0)
             wanted = min(np.searchsorted(shares, wanted, side="right") + 1, len(shares))
@@ -326,7 +359,7 @@ class PCA(_Decomposition):
         """Return the log-likelihood of each row (n,) in the probabilistic model; lazy if X is."""
         check_is_fitted(self)
         # The same model as that of `get_covariance`.
-        noise, explained = self.noise_variance_, self.explained_variance_
+        noise, explained = self.noise_variance_, self.explained_variance_.astype(np.float64)
         variances, n_known = np.full(self.n_features_in_, noise), len(explained)
         factor = explained if self.whiten else 1.0
         variances[:n_known] += factor * np.maximum(explained - noise, 0.0)
@@ -336,14 +369,16 @@ class PCA(_Decomposition):
                 "smaller number n_components, or leave out columns that others determine"
             )
         others = 1.0 / noise if n_known < len(variances) else 0.0
-        precisions, project = 1.0 / variances[:n_known], self._projection(np.ones(n_known))
+        precisions, dtype = 1.0 / variances[:n_known], self._result_dtype(open_rows(X))
+        project = self._projection(np.ones(n_known), np.float64)
         constant = np.log(2.0 * np.pi * variances).sum()
-        measure = partial(_score_rows, project, np.append(precisions, others), constant)
-        return self._map_rows(measure, X, np.float64)
+        measure = partial(_score_rows, project, np.append(precisions, others), constant, dtype)
+        return self._map_rows(measure, X, dtype)
 
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        return float(self.score_samples(X).mean())
+        scores, keep = self.score_samples(X), self._keep_with_owners(open_rows(X).X)
+        return float(scores.mean() if keep is None else mean_of_rows(scores, None, keep))
 
     @property
     def _max_iter(self) -> int:
@@ -367,8 +402,8 @@ class PCA(_Decomposition):
             raise DataError(f"{name} needs at least 2 rows to vary, found n_samples={n_rows}")
         if wanted == "mle" and n_rows < n_columns:
             raise DataError(
-                f"{name}(n_components='mle') is only supported if n_samples >= n_features, found "
-                f"{n_rows} rows of {n_columns} columns: give a number of components"
+                "n_components='mle' is only supported if n_samples >= n_features, found "
+                f"{n_rows} rows of {n_columns} columns: give {name} a number of components"
             )
         if isinstance(wanted, Integral) and int(wanted) > most:
             raise DataError(
@@ -378,12 +413,24 @@ class PCA(_Decomposition):
         return int(wanted) if isinstance(wanted, Integral) else most
 
 
-def _score_rows(project: partial[Array], precisions: Array, constant: float, X: Any) -> Array:
+def _score_rows(
+    project: partial[Array], precisions: Array, constant: float, dtype: Any, X: Any
+) -> Array:
     """Compute log-likelihoods, given inverse variances along components and along the rest."""
     squares, mean = project(X) ** 2, project.keywords["mean"]
-    norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
-    left = np.maximum(np.concatenate([np.empty(0), *norms]) - squares.sum(axis=1), 0.0)
-    return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant))
+    left = np.maximum(_squared_distances(X, mean) - squares.sum(axis=1), 0.0)
+    return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant), dtype)
+
+
+def _squared_distances(X: Any, mean: Array) -> Array:
+    """Return the squared distance of each row to the mean; sparse rows stay sparse."""
+    if isinstance(X, np.ndarray):
+        norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
+        return np.concatenate([np.empty(0), *norms])
+    terms = as_csr(X.to_csr() if isinstance(X, CategoricalBlock) else X, np.float64).copy()
+    _, center = split_center(implicit_rows(terms), mean)
+    terms.data = (terms.data - mean[terms.indices]) ** 2 - center[terms.indices] ** 2
+    return np.asarray(terms.sum(axis=1) + (center**2).sum())
 
 
 @with_parameters
@@ -417,6 +464,7 @@ class IncrementalPCA(PCA):
 
     _fitted = (*PCA._fitted, "var")
     _fitted_numbers = (*PCA._fitted_numbers, "n_samples_seen")
+    _keeps_float32 = False  # as in scikit-learn; `partial_fit` goes on from the attributes
 
     def partial_fit(self, X: Any, y: Any = None, check_input: bool = True) -> Self:
         """Add rows to those of earlier calls; see `fit` for the arguments."""

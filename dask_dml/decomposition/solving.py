@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 import scipy.linalg
+from numpy.typing import NDArray
 
 from dask_dml.arrays import Array
 from dask_dml.data.source import RawBlock, RowRange, slice_block
@@ -30,7 +31,7 @@ from dask_dml.engine.solver import Solver, State, check_convergence
 from dask_dml.engine.survey import aligned_weight
 from dask_dml.linear_model.objective import Request, SquaredLoss
 from dask_dml.linear_model.objective.column_blocks import StatisticsPhases
-from dask_dml.matrix.rows import ColumnBlocks
+from dask_dml.matrix.rows import ColumnBlocks, take_columns
 
 MOST_GRAM_COLUMNS = 2000
 # Eigenvalues below this share of the largest have fewer than eight digits.
@@ -55,9 +56,11 @@ class Projection(Query[ProjectedSums]):
 
     vectors: Array
     mean: Array
+    columns: NDArray[np.intp] | None = None  # the p columns of whole rows to use; None for all
 
     reads = frozenset({"X", "sample_weight"})
     what = "rows projected on directions"
+    is_aggregate = True
 
     def __call__(self, block: Block) -> ProjectedSums:
         n_vectors, n_rows = len(self.vectors), block.X.shape[0]
@@ -66,6 +69,7 @@ class Projection(Query[ProjectedSums]):
         for start in range(0, n_rows, step):
             rows = RowRange(start, min(start + step, n_rows))
             X, _, weight = slice_block(RawBlock(block.X, None, block.sample_weight), rows)
+            X = X if self.columns is None else take_columns(X, self.columns)
             part = Block(block.number, ColumnBlocks((X,)), sample_weight=weight)
             total += evaluate_in_phases(self, part)
         return total
@@ -124,17 +128,20 @@ class Directions(Solver[DirectionsState]):
     max_iter: int
     tol: float
     seed: int
+    columns: NDArray[np.intp] | None  # see `Projection`
 
     def start(self) -> DirectionsState:
         n_columns = len(self.mean)
-        none, empty, first = np.empty((0, n_columns)), np.empty(0), np.eye(n_columns)
+        none, empty = np.empty((0, n_columns)), np.empty(0)
         if self.n_vectors < n_columns:
             drawn = np.random.default_rng(self.seed).normal(size=(n_columns, self.n_vectors))
             first = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
+        else:
+            first = np.eye(n_columns)
         return DirectionsState(basis=none, products=none, asked=first, vectors=none, squares=empty)
 
     def ask(self, state: DirectionsState) -> Query[ProjectedSums]:
-        return Projection(state.asked, self.mean)
+        return Projection(state.asked, self.mean, self.columns)
 
     def tell(self, state: DirectionsState, query: Any, answer: ProjectedSums) -> DirectionsState:
         along, n_iter = state.asked @ self.offset, state.n_iter + 1

@@ -23,6 +23,7 @@ from dask_dml.engine.query import (
     Stopwatch,
     Summed,
     TreeSum,
+    check_aggregate,
     open_block,
 )
 from dask_dml.engine.workers.placement import choose_resident, group_reads
@@ -68,6 +69,7 @@ class LocalExecutor(Executor):
         self._steps: list[Step] = []
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+        check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
         # Blocks that are read together go to one thread; those in memory may go to several.
@@ -97,6 +99,7 @@ class LocalExecutor(Executor):
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
         # Blocks that are not in memory yet are read ahead, and not kept.
         passed = PassedState(function, state)
+        check_aggregate(passed, self.source)
         last: S = passed.answer_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
         return last
 

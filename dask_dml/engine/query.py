@@ -21,6 +21,7 @@ from dask_dml.arrays import Array
 from dask_dml.data.source import RawBlock, RowRange, Source, slice_block
 from dask_dml.engine.blas import blas_name, blas_uses
 from dask_dml.engine.fault_events import FaultEvent
+from dask_dml.errors import IncompatibleError
 from dask_dml.matrix.rows import ColumnBlocks, column_edges
 
 Node = tuple[int, int]
@@ -42,6 +43,9 @@ T_co = TypeVar("T_co", covariant=True)
 
 # Parts of a block that queries and steps read.
 EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
+# Fewest rows of a group, such as a cluster, whose sums may leave a party's block. Those of one or
+# two rows give their values away.
+MIN_GROUP_ROWS = 3
 
 
 class Block(NamedTuple):
@@ -111,6 +115,9 @@ class Query(Sent, Generic[A]):
     A subclass is a dataclass, whose fields are sent to the workers.
 
     - ``reads``: parts of the block that the query needs. The others may be missing.
+    - ``is_aggregate``: whether the answer holds only totals over rows: no rows, no sample of them,
+      and no value for each row. Other queries are refused on parties' data. It is not inherited,
+      since a subclass may add to the answer.
     - ``is_joint``: whether all shards have to run at the same time, and need each other.
     - ``is_bulky``: whether answers are so large that there should be few, which do not go by way of
       the scheduler.
@@ -126,6 +133,12 @@ class Query(Sent, Generic[A]):
     is_bulky = False
     stays = False
     keeps_parts = False
+    is_aggregate = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "is_aggregate" not in vars(cls):
+            cls.is_aggregate = False
 
     def __call__(self, block: Block) -> A:
         """Answer for one block."""
@@ -244,6 +257,18 @@ class Executor:
     def close(self) -> None:
         """Release blocks, threads and futures."""
         self.inner.close()
+
+
+def check_aggregate(query: Query[Any], source: Source) -> None:
+    """Refuse a query of parties' data, unless it is declared an aggregate."""
+    if source.columns.is_owned and not query.is_aggregate:
+        parties = ", ".join(map(repr, filter(None, source.columns.all_owners)))
+        raise IncompatibleError(
+            f"the data of {parties} must stay with their owners, and the query "
+            f"{type(query).__name__} ({query.what}) is not declared an aggregate: choose a method "
+            "that needs only sums over rows. If this is your own query, and its answer holds no "
+            "rows and no value for each row, set is_aggregate = True in its class"
+        )
 
 
 class KnownSums(Executor):

@@ -289,6 +289,7 @@ class SurveyQuery(Query[Survey]):
     feature_names: tuple[str, ...]
 
     reads = frozenset({"X", "y", "sample_weight"})
+    is_aggregate = True
 
     def __call__(self, block: Block) -> Survey:
         return survey_block(self.kind, self.feature_names, *block[:4])

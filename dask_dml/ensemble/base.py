@@ -358,6 +358,7 @@ class TreeEstimator(RunParameters, Estimator):
             Accuracy of a classifier, and R2 of a regressor.
         """
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
+        open_rows(X).refuse_pinned(f"{type(self).__name__}.score")
         found = compute_columns(y_true=y, y_pred=self.predict(Rows(X)), sample_weight=weight)
         return float((accuracy_score if is_classifier(self) else r2_score)(**found))
 

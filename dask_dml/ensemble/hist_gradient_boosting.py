@@ -218,6 +218,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         self, rows: Rows, binner: Binner, encoder: TargetEncoder, survey: Survey
     ) -> tuple[Block, ...]:
         """Load the rows beside X, of which only the bins are kept."""
+        rows.refuse_pinned("X_val")
         try:
             rows = self._open_rows(rows.X, rows.y, rows.sample_weight)
             raw = rows.source(self)

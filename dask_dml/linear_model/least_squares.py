@@ -317,6 +317,11 @@ class RidgeCV(JointlySolved, LinearRegressor):
         return [Problem(SquaredLoss(), each, *of_survey) for each in penalties], metric, self.tol
 
     def _make_folds(self, source: Source, survey: Survey) -> tuple[int, Sequence[folds.BlockFolds]]:
+        if self.store_cv_results and source.columns.is_owned:
+            raise IncompatibleError(
+                "RidgeCV(store_cv_results=True) keeps a value for each row, and these rows must "
+                "stay with their owners: leave store_cv_results out"
+            )
         if self.cv is None:
             return 1, folds.consecutive_folds(source.row_chunks, 1)
         return super()._make_folds(source, survey)

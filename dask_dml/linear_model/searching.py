@@ -91,6 +91,8 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
 
     n_folds: int
 
+    is_aggregate = True
+
     def evaluate(self, block: EncodedBlock) -> folds.FoldStatistics:
         moments: list[Any] = [None] * self.n_folds
         n_rows = np.zeros(self.n_folds)

@@ -17,6 +17,7 @@ from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
 from dask_dml.data.ingest.rows import compute_known_columns
+from dask_dml.data.owners.joining import JoinedRows
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import pairwise, scorer
 from dask_dml.metrics.scorer import for_all_rows
@@ -75,6 +76,8 @@ class ScoredRows(NamedTuple):
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredRows:
     """Apply a model to rows, reading them once; see `evaluate` for the arguments."""
     rows = open_rows(X, y, sample_weight)
+    if isinstance(rows.dataset, JoinedRows):  # parties with columns share scores and labels anyway
+        rows.refuse_pinned("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
     scores, answers = compute_scores(model, rows.X), compute_answers(model, rows.X)
     found = compute_known_columns(y=y, scores=scores, sample_weight=sample_weight, answers=answers)

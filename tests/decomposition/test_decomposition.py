@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -247,3 +249,30 @@ def test_odd_rows_are_named(rows, wide):
     lazy = da.zeros((5_000, 2_500), chunks=(1_000, 2_500))
     with pytest.raises(IncompatibleError, match="would need 2,500 directions of 2,500 columns"):
         PCA().fit(lazy)
+
+
+@pytest.mark.parametrize("kind", [PCA, TruncatedSVD])
+def test_hashed_words_take_little_memory(kind):
+    rng = np.random.default_rng(0)
+    counts = rng.poisson(0.3, (300, 40)) * np.linspace(1.0, 4.0, 40)
+    used, narrow = np.sort(rng.choice(2**18, 40, replace=False)), scipy.sparse.csr_array(counts)
+    X = scipy.sparse.csr_array((narrow.data, used[narrow.indices], narrow.indptr), (300, 2**18))
+    expected = kind(2).fit(counts)
+    kind(2).fit(X[:, : used[5]]).transform(X[:, : used[5]])  # compiles
+    tracemalloc.start()
+    model = kind(2).fit(X)
+    scores = model.transform(X)
+    if kind is PCA:
+        model.score(X)
+    peak_bytes = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak_bytes < 120e6  # the dense rows have 629 MB
+    np.testing.assert_allclose(model.components_[:, used], expected.components_, atol=1e-8)
+    np.testing.assert_allclose(scores, expected.transform(counts), atol=1e-7)
+
+
+def test_sparse_rows_have_the_likelihood_of_dense_ones(rows):
+    X = np.where(np.arange(12) % 2 * (np.arange(2_000)[:, None] % 3), 0.0, rows)
+    model = PCA(3).fit(X)
+    sparse = model.score_samples(scipy.sparse.csr_array(X))
+    np.testing.assert_allclose(sparse, model.score_samples(X), rtol=1e-9)

@@ -11,12 +11,17 @@ import dask.array as da
 import numpy as np
 import pytest
 from distributed import Client, SpecCluster
+from sklearn.base import clone
+from sklearn.pipeline import make_pipeline
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
+from dask_dml.cluster import KMeans
 from dask_dml.data.workers import fetch_workers
-from dask_dml.errors import NoWorkersError
-from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
+from dask_dml.decomposition import PCA
+from dask_dml.errors import IncompatibleError, NoWorkersError
+from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, PoissonRegressor, Ridge
+from dask_dml.naive_bayes import GaussianNB
 
 N = 6_000
 RNG = np.random.default_rng(12)
@@ -105,6 +110,31 @@ def test_no_row_leaves_its_owner(
         others = [at for at, info in workers.items() if not info["name"].startswith(owner)]
         assert sum(client.run(count, values, workers=others).values()) == 0
         assert not any(value.tobytes() in here for value in values)
+
+
+@pytest.mark.parametrize(
+    "model",
+    [KMeans(4), PCA(2), GaussianNB(), make_pipeline(PCA(), KMeans(2))],
+    ids=["k-means", "pca", "bayes", "pipeline"],
+)
+def test_other_models_fit_and_score_on_aggregates(client, stores, received, model):
+    dataset = dml.open_dataset(stores["two"], join="rows", owners=[*ROWS])
+    received.clear()
+    with dask.config.set({"dml.small-bytes": 1e9}):
+        fitted = clone(model).fit(dataset)
+        score = fitted.score(dataset)
+    here = b"\0".join(received)
+    assert score == pytest.approx(fitted.score(X, TARGETS["two"]))
+    secrets = [X, fitted[0].transform(X)] if hasattr(fitted, "steps") else [X]
+    values = np.setdiff1d(np.stack(secrets)[:, ::50], [-1.0, 3.0])
+    assert sum(value.tobytes() in here for value in values) <= 2  # the range of a component
+    assert TARGETS["two"][:50].tobytes() not in here
+
+
+def test_the_cluster_refuses_a_query_that_is_no_aggregate(client, stores):
+    dataset = dml.open_dataset(stores["two"], join="rows", owners=[*ROWS])
+    with pytest.raises(IncompatibleError, match="not declared an aggregate"):
+        LogisticRegressionCV(Cs=2, scoring="roc_auc").fit(dataset)
 
 
 def test_a_lost_worker_of_an_owner_changes_no_bit(

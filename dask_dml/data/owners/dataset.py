@@ -127,6 +127,15 @@ class OwnedDataset(DatasetView):
         return "dask_dml.OwnedDataset", stores, self.of_target.name, self.ids is None
 
 
+class TransformedRows(da.Array):
+    """Parties' rows after a transformer, which the next step of a pipeline takes as theirs again.
+
+    ``joined`` is the `JoinedRows` that has these features.
+    """
+
+    joined: DatasetView
+
+
 def require_target(dataset: Dataset | DatasetView) -> da.Array:
     """Return the target of a dataset, or raise DataError if it has none."""
     if dataset.y is None:

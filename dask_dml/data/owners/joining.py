@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, count, pairwise
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dask_dml.data.dataset import Dataset, open_dataset
 from dask_dml.data.ingest.columns import default_names
 from dask_dml.data.layout.grid import BlockGrid, Layout
-from dask_dml.data.owners.dataset import MARKS, OwnedDataset, Owner, require_target
+from dask_dml.data.owners.dataset import MARKS, OwnedDataset, Owner, TransformedRows, require_target
 from dask_dml.data.selection import DatasetView, choose_row_chunks, select_rows
 from dask_dml.data.storage.places import find_place, options_of
 from dask_dml.errors import DataError, IncompatibleError
@@ -377,6 +377,19 @@ class JoinedRows(DatasetView):
         kept: da.Array = da.concatenate(parts)
         return kept
 
+    def with_features(self, X: da.Array) -> TransformedRows:
+        """Mark dense features, which were computed from these rows, as the same parties' rows."""
+        marked = TransformedRows(X.dask, X.name, X.chunks, meta=X._meta)
+        row_chunks, n_columns = self.grid.row_chunks, X.shape[1]
+        marked.joined = replace(
+            self,
+            X=X,
+            grid=BlockGrid(row_chunks, (n_columns,)),
+            block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
+            feature_names=default_names(n_columns),
+        )
+        return marked
+
     def __repr__(self) -> str:
         rows = " + ".join(f"{o.dataset.n_rows:,} of {o.name!r}" for o in self.owners)
         return (
@@ -385,7 +398,7 @@ class JoinedRows(DatasetView):
         )
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:
-        return "dask_dml.JoinedRows", [(owner.name, owner.dataset) for owner in self.owners]
+        return "dask_dml.JoinedRows", self.X.name, [(o.name, o.dataset) for o in self.owners]
 
 
 def join_rows(

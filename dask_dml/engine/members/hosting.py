@@ -216,6 +216,7 @@ class TrainingQuery(Query[Trained]):
     network: Network
 
     is_joint = True
+    is_aggregate = True  # members exchange gradients and parameters
 
     def answer_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str

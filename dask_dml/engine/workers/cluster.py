@@ -26,6 +26,7 @@ from dask_dml.engine.query import (
     Step,
     Stopwatch,
     Summed,
+    check_aggregate,
 )
 from dask_dml.engine.transport.broker import open_broker
 from dask_dml.engine.transport.calls import Answer, Calls
@@ -167,6 +168,7 @@ class ClusterExecutor(Executor):
         self, query: Query[A], number: int, is_large: bool = False
     ) -> Iterator[ClusterRound[A]]:
         """Open a round, and explain its errors."""
+        check_aggregate(query, self.source)
         round_ = ClusterRound[A](self, query, self._n_rounds_so_far, number, is_large)
         self._n_rounds_so_far += 1
         try:

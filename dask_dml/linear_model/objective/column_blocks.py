@@ -53,6 +53,8 @@ class PhaseQuery(EncodedQuery[Any]):
     keeps_parts: bool = False
     label: str = "gradient"
 
+    is_aggregate = True  # scores and residuals travel between workers, but are not in the answer
+
     def phases(self, edges: tuple[int, ...]) -> Phases[Any]:
         return self.whole
 

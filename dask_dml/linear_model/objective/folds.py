@@ -280,6 +280,7 @@ class FoldRequest(EncodedQuery[FoldSums]):
     label = "folds"
     what = "gradients and Hessians of all folds"
     order = 2
+    is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> FoldSums:
         answers: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
@@ -467,6 +468,10 @@ class HeldOutRequest(EncodedQuery[Any]):
     def is_bulky(self) -> bool:  # type: ignore[override]
         return self.metric is None or isinstance(self.metric, Area)
 
+    @property
+    def is_aggregate(self) -> bool:  # type: ignore[override]
+        return not self.is_bulky
+
     def evaluate(self, block: EncodedBlock) -> Any:
         fold, weight = block.get_held_out()
         weight = np.ones(len(fold)) if weight is None else weight
@@ -509,6 +514,7 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     least_leverage: float
 
     what = _SCORING
+    is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> Array:
         y = block.target.astype(np.float64, copy=False)

@@ -51,6 +51,7 @@ class StepRequest(EncodedQuery[StepSums]):
     stride: int = 1
 
     what = "a step for each row"
+    is_aggregate = True
 
     @property
     def share(self) -> float:

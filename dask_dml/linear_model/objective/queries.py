@@ -192,6 +192,10 @@ class LinearSurveyQuery(SurveyQuery):
 
     is_bulky = True  # the sample
 
+    @property
+    def is_aggregate(self) -> bool:  # type: ignore[override]
+        return self.sample_share == 0.0
+
     def __call__(self, block: Block) -> LinearSurvey:
         survey, weight = self.finish(super().__call__(block)), aligned_weight(block.sample_weight)
         if self.sample_share > 0.0:
@@ -235,6 +239,7 @@ class SumsOfBlocks(EncodedQuery[SeparateSums]):
     request: Request
 
     what = "gradients of separate blocks"
+    is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> SeparateSums:
         return SeparateSums((self.request.evaluate(block).with_gram(),), ("",))

@@ -97,6 +97,8 @@ class Request(EncodedQuery[Statistics]):
     draw: int = 0
     what: str = ""  # for ``history_``
 
+    is_aggregate = True
+
     def evaluate(self, block: EncodedBlock) -> Statistics:
         return sum_block(self, block)
 

@@ -64,6 +64,8 @@ _NO_DESCENT = "no step lowers the objective"
 class Comparison(SumsOfBlocks):
     """Asks which workers send gradients that disagree with the others; see `WorkerComparison`."""
 
+    is_aggregate = True
+
 
 @dataclass(frozen=True)
 class Evaluated:
