@@ -194,3 +194,16 @@ def test_a_table_vectorizer_warns_once_for_all_partitions():
     with pytest.warns(UserWarning, match="channel") as caught:
         columns.transform(with_empty_partition(TICKETS.assign(channel="fax"))).compute()
     assert len(caught) == 1
+
+
+@pytest.mark.parametrize("is_lazy", [True, False])
+def test_cross_fitted_branches_keep_their_rows_if_dask_fuses_files(is_lazy, tmp_path):
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"id": rng.integers(0, 150, 600), "y": rng.integers(0, 2, 600)})
+    table = table.assign(row=np.arange(600.0), **{f"unused{j}": rng.random(600) for j in range(12)})
+    dd.from_pandas(table, npartitions=6).to_parquet(tmp_path, write_index=False)
+    frame = dd.read_parquet(tmp_path)
+    columns = make_column_transformer((TargetEncoder(), ["id"]), ("passthrough", ["row"]))
+    rows = columns.fit_transform(frame, frame["y"] if is_lazy else table["y"]).compute().to_numpy()
+    np.testing.assert_array_equal(rows[:, 1], table["row"])
+    assert abs(np.corrcoef(rows[:, 0], table["y"])[0, 1]) < 0.2

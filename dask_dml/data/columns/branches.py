@@ -129,7 +129,11 @@ def join_features(
     """
     import dask.dataframe as dd
 
+    from dask_dml.data.ingest.partitions import is_settled, settle
+
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
+    if any(map(is_settled, frames)):  # Dask would join the small files of the others
+        frames = settle(*frames)
     joined = dd.map_partitions(
         _join_partitions,
         *frames,

@@ -63,6 +63,11 @@ def settle(*frames: Any) -> list[Any]:
     return [new_collection(each) for each in together.args]
 
 
+def is_settled(frame: Any) -> bool:
+    """Whether a frame reads Parquet files that Dask may no longer fuse."""
+    return any(isinstance(node, _SettledReader) for node in frame.expr.walk())
+
+
 def _first(*partitions: Any) -> Any:
     return partitions[0]
 
