@@ -86,7 +86,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     tol : float
         Relative gap to reach: (objective - optimum) / objective.
     max_iter : int
-        Most iterations.
+        Most iterations. If ``solver="auto"`` chooses L-BFGS for many penalised coefficients, the
+        default of 100 stands for 1,000.
 
     Attributes
     ----------

@@ -257,6 +257,16 @@ class Problem:
         return implied / self.scale
 
     @property
+    def offsets(self) -> Array | None:
+        """Means of the columns in units of the intercept's coordinate, shape (p,).
+
+        None if the columns are centred already, or if there is no free intercept to take them up.
+        """
+        if not self.fit_intercept or self.intercept_strength or self.center.any():
+            return None
+        return np.asarray(self.survey.mean * self.scale[-1] / self.scale[:-1])
+
+    @property
     def smoothness(self) -> float:
         """Upper bound of the Hessian's eigenvalues from its trace; inf if the loss has none."""
         if not np.isfinite(self.loss.curvature_bound):
@@ -313,6 +323,10 @@ class WidthProblem(Problem):
     @property
     def n_coordinates(self) -> int:
         return self.n_terms + 1
+
+    @property
+    def offsets(self) -> None:
+        return None  # the last coordinate is no intercept
 
     def start(self) -> Array:
         return np.append(super().start(), self.loss.width)

@@ -135,6 +135,8 @@ _EIGENVALUE_COST = 2.0
 # Without a Hessian to certify the result, a gradient method continues until the penalty proves the
 # gap, or until its own estimate is smaller than the tolerance by a factor between these two.
 _CLOSER, _CLOSEST = 1e-3, 1e-7
+# The default of `max_iter` suits Newton's method. L-BFGS needs more iterations, which are cheaper.
+_DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
 _CAUTION = 0.1  # safety factor on that estimate
 
 
@@ -255,6 +257,8 @@ def _automatic(problem: Problem, goal: Goal, kept_share: float) -> Choice:
     several = problem.loss.n_outputs > 1
     if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
         return Choice(Newton(goal), f"{what}: Hessians of all rows cost little more than gradients")
+    if goal.max_iter == _DEFAULT_ITERATIONS and _is_bounded(problem, goal):
+        goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
     return Choice(_by_gradients("lbfgs", problem, goal), f"{what}: too many for Hessians")
 
 

@@ -229,10 +229,11 @@ class LBFGS(Minimiser[WolfeState]):
         """Choose the next direction at an accepted point, or stop."""
 
         def scale(alpha: Array, vector: Array) -> Array:
+            vector = self._precondition(vector)
             if not len(alpha):
                 return vector
             last = state.changes[-1]
-            return vector / (float(last @ last) / float(state.steps[-1] @ last))
+            return vector / (float(last @ self._precondition(last)) / float(state.steps[-1] @ last))
 
         state = state.start_line(state.find_direction(scale))
         obstacle = ILL_CONDITIONED if self._is_ill_conditioned(state) else ""
@@ -245,6 +246,20 @@ class LBFGS(Minimiser[WolfeState]):
         if (is_solved or is_negligible(size, expected)) and not obstacle:
             return self._start_next_stage(state)
         return self.goal.check(state, obstacle=obstacle)
+
+    def _precondition(self, gradient: Array) -> Array:
+        """Return the step that this gradient would give if the columns were centred.
+
+        One-hot columns are not centred, to stay sparse, and together they are collinear with the
+        intercept. Without this, they need about twice the iterations.
+        """
+        offsets = self.goal.offsets
+        if offsets is None:
+            return gradient
+        step = gradient.reshape(-1, len(offsets) + 1).copy()
+        step[:, :-1] -= step[:, -1:] * offsets
+        step[:, -1] -= step[:, :-1] @ offsets
+        return step.ravel()
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
         # The pairs stay, because the curvature is about the same on more rows.

@@ -47,6 +47,7 @@ class Goal:
     # what a row can do are sharper if it stores few.
     n_stored: int | None = None
     implied_extent: Array | float = 0.0
+    offsets: Array | None = None  # see `Problem.offsets`
 
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
@@ -68,6 +69,7 @@ class Goal:
             0.5 * problem.multiplier * problem.survey.target_moment2,
             n_stored=problem.values_a_row,
             implied_extent=problem.implied_extent,
+            offsets=problem.offsets,
         )
 
     def check(
