@@ -85,3 +85,15 @@ def test_folded_parts_are_printed(reports):
         assert solver.is_visible()
         page.evaluate("dispatchEvent(new Event('afterprint'))")
         assert not solver.is_visible()
+
+
+def test_the_page_tells_what_its_figures_leave_out(tmp_path):
+    X = np.random.default_rng(0).normal(size=(200, 52))
+    y, path = X.sum(axis=1), tmp_path / "wide.html"
+    dml.write_report(LinearRegression().fit(X, y), path, X, y, sample_weight=1.0 + (y > 0.0))
+    with open_page() as page:
+        page.goto(path.as_uri())
+        text = page.locator("main").inner_text()
+    assert "gives every row the same prediction: the mean of the test rows" in text
+    assert "Not shown: 38 columns of no greater importance. Not measured: the 2 columns" in text
+    assert "use the sample weights" in text

@@ -33,6 +33,8 @@ _MOST_SHUFFLED, _MOST_EFFECTS = 50, 8
 _LEAST_SHARE = 0.01
 # Points of a curve, and levels that are drawn.
 _MOST_POINTS, _MOST_LEVELS = 12, 8
+# Categories among which those with the strongest effects are chosen, and the predictions for that.
+_MOST_CANDIDATES, _SCREENING_ROWS = 1_000, 6_000
 _N_FITS, _N_DRAWS = 20, 100
 # Fits of slow models end after some seconds; the spread of fewer than five says nothing.
 _FITS_S, _FEWEST_FITS = 10.0, 5
@@ -62,7 +64,7 @@ def find_drivers(steps: FittedSteps, sample: Sample, n_fitted: int | None) -> di
         effects = [
             _find_effect(steps, sample, versions, name, way)
             for name in main
-            for way in _vary(steps, sample.table[name][:_EFFECT_ROWS])
+            for way in _vary(steps, sample, name)
         ]
         shap = _explain_trees(steps, sample, main)
     return {
@@ -138,17 +140,19 @@ class _Way(NamedTuple):
     part: str
     at: Sequence[Any]
     columns: Sequence[pd.Series[Any]]
-    has_more: bool = False  # whether rarer levels are left out
+    n_more: int = 0  # categories that are left out
 
 
-def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
+def _vary(steps: FittedSteps, sample: Sample, name: Any) -> Iterator[_Way]:
     """Yield ways to vary a column; the hour, the weekday and the date of times."""
-    times = steps.read_times(column)
+    column = sample.table[name]
+    base = column[:_EFFECT_ROWS]
+    times = steps.read_times(base)
     if times is not None:
-        yield from _vary_times(column, times)
+        yield from _vary_times(base, times)
         return
     codes, levels = factorise(column)
-    numbers, has_more = steps.read_numbers(column), False
+    numbers, n_more = steps.read_numbers(column), 0
     if numbers is not None and len(levels) > _MOST_LEVELS:
         rows = np.argsort(numbers)[: int(np.isfinite(numbers).sum())]
         # Half of the points are where most rows are, the others in equal distances.
@@ -163,14 +167,33 @@ def _vary(steps: FittedSteps, column: pd.Series[Any]) -> Iterator[_Way]:
         return
     else:
         known, first, counts = np.unique(codes, return_index=True, return_counts=True)
-        most = np.argsort(-counts, kind="stable")[:_MOST_LEVELS]
+        most = np.argsort(-counts, kind="stable")[:_MOST_CANDIDATES]
+        if len(most) > _MOST_LEVELS:
+            most = most[_select_strongest(steps, sample, name, first[most], counts[most])]
         if numbers is not None:
             most = most[np.argsort(numbers[first[most]])]
         rows, names = first[most], [*map(level_name, levels), MISSING]
         kind, at = "levels", [names[code] for code in known[most]]
-        has_more = len(known) > len(most)
+        n_more = len(known) - len(most)
     if len(rows) > 1:
-        yield _Way(kind, "", at, [column.take(np.full(len(column), row)) for row in rows], has_more)
+        yield _Way(kind, "", at, [column.take(np.full(len(base), row)) for row in rows], n_more)
+
+
+def _select_strongest(
+    steps: FittedSteps, sample: Sample, name: Any, rows: NDArray[np.intp], counts: NDArray[np.intp]
+) -> NDArray[np.intp]:
+    """Select the first category, and those whose mean prediction is furthest from the average.
+
+    Each category is given by a row of the sample that has it, and by its count.
+    """
+    base = sample.table[: min(_SCREENING_ROWS // len(rows), _EFFECT_ROWS)]
+    table = base.take(np.tile(np.arange(len(base)), len(rows))).reset_index(drop=True)
+    table[name] = sample.table[name].take(rows.repeat(len(base))).reset_index(drop=True)
+    outputs = steps.find_outputs(_score(steps, sample, table))
+    means = outputs.reshape(len(rows), len(base), -1).mean(axis=1)
+    strengths = np.abs(means - np.average(means, axis=0, weights=counts)).sum(axis=1)
+    strengths[0] = np.inf
+    return np.argsort(-strengths, kind="stable")[:_MOST_LEVELS]
 
 
 def _vary_times(column: pd.Series[Any], times: Any) -> Iterator[_Way]:
@@ -226,7 +249,7 @@ def _find_effect(
         "part": way.part,
         "kind": way.kind,
         "at": way.at,
-        "more": way.has_more,
+        "more": way.n_more,
         "means": means,
         "errors": None if errors is None else errors * versions[0][1],
     }

@@ -27,6 +27,8 @@ from dask_dml.report.plots import calibration_points
 _MOST_GROUPS = 12
 # Groups count as wrong if their error is larger than this many standard errors.
 _CERTAIN = 4.0
+# In smaller groups, the standard error is itself too uncertain.
+_FEWEST_ROWS = 33
 # Classes of a confusion matrix; the rarest others are left out.
 _MOST_CLASSES = 8
 _MOST_PERIODS = 60
@@ -46,7 +48,7 @@ _METRICS = {
     "average_precision": ("average precision", "precision over all thresholds; 1 is best"),
     "log_loss": ("log loss", "punishes answers that are sure and wrong; 0 is best"),
     "brier": ("Brier score", "mean squared error of the probabilities; 0 is best"),
-    "mae": ("mean error", "without its sign, in the units of the target"),
+    "mae": ("mean absolute error", "in the units of the target"),
     "rmse": ("root mean squared error", "the same, where large errors count more"),
     "r2": ("R²", "share of the target's variance that is explained; 1 is best"),
 }
@@ -92,6 +94,7 @@ def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> di
         "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
         "loss": loss,
         "is_worse": is_worse,
+        "is_weighted": scored.sample_weight is not None,
     }
     if not _has_one_target(steps, scored):
         return found
@@ -194,13 +197,18 @@ def _find_wrong_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
         means = _average(sums)
         gap = means["predicted"] - means["actual"]
         is_certain = gap.abs() > _CERTAIN * (means["squares"] / sums["rows"]) ** 0.5
-        is_certain &= sums["rows"] > 2 * _CERTAIN**2
+        is_certain &= sums["rows"] >= _FEWEST_ROWS
         found += [
             [f"{column} = {level}", sums["rows"][level], *means.loc[level, ["predicted", "actual"]]]
             for level in sums.index[is_certain]
         ]
     found.sort(key=lambda row: -abs(row[2] - row[3]))
-    return {"columns": [*groups], "worst": found[:_MOST_GROUPS], "count": len(found)}
+    return {
+        "columns": [*groups],
+        "worst": found[:_MOST_GROUPS],
+        "count": len(found),
+        "fewest": _FEWEST_ROWS,
+    }
 
 
 def _find_periods(by_hour: pd.DataFrame) -> dict[str, Any]:
@@ -237,8 +245,7 @@ def _count_by_threshold(
     ``values`` are sorted.
     """
     at = np.quantile(values, np.linspace(0.0, 1.0, 101))
-    if has_probabilities:
-        at = np.concatenate([at, np.linspace(0.01, 0.99, 99)])
+    at = np.append(at, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
     at = np.unique([float(f"{each:.3g}") for each in at])
     first = np.searchsorted(values, at)
 

@@ -288,3 +288,13 @@ def test_large_numbers_have_no_exponent(table, report):
     summary = report(LinearRegression().fit(X, y), X, y)["results"]["summary"]
     assert "always the mean, 25,350" in summary
     assert "e+" not in summary
+
+
+def test_effects_show_a_rare_category_that_matters_most(report):
+    names = np.repeat([f"stop {i}" for i in range(30)], 100).astype(object)
+    names[:15] = "Central"
+    X, y = pd.DataFrame({"station": names}), np.where(names == "Central", 9_000.0, 1_000.0)
+    model = make_pipeline(TableVectorizer(), LinearRegression()).fit(X, y)
+    (effect,) = report(model, X, y)["results"]["drivers"]["effects"]
+    assert effect["at"][1] == "Central"
+    assert len(effect["at"]) + effect["more"] == 31
