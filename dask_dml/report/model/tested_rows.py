@@ -56,7 +56,7 @@ from dask_dml.report.metrics import find_answers, is_known_class, unknown_classe
 from dask_dml.rows import Rows, open_rows, open_with_target
 from dask_dml.runtime import Runtime
 
-_SAMPLE_ROWS = 5_000
+_SAMPLE_ROWS, _SAMPLE_SEED = 5_000, 0x5A3B1E07
 # Rows in this process that a thread scores at once.
 _PART_ROWS = 250_000
 # Columns with more levels, such as ids, have no groups. Numbers need to have few values.
@@ -297,8 +297,9 @@ def _test_part(
             continue
         if name in chosen:
             groups[str(name)] = _find_groups(column, add)
-    # The smallest ranks of all parts are a random sample of all rows.
-    ranks = np.random.default_rng(number).random(len(y))
+    # The smallest ranks of all parts are a random sample of all rows. Example data is often drawn
+    # with a seed such as 0, whose numbers would sort the rows by their first column.
+    ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
     like, table = _safe_indexing(X, slice(1)), table[chosen].iloc[kept]
