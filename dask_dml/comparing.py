@@ -5,18 +5,19 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Mapping
+from numbers import Integral
 from typing import Any
 
 import numpy as np
 import pandas as pd
 from sklearn.base import clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
-from sklearn.model_selection import check_cv
-from sklearn.pipeline import Pipeline
+from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 from sklearn.utils import _safe_indexing
 
 from dask_dml.data.ingest.rows import compute_known_columns
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.interop import takes_lazy_data, to_memory
 from dask_dml.metrics import evaluate, flatten_labels
 from dask_dml.model_selection.keeping import keep_rows
 from dask_dml.model_selection.sharing import as_indices
@@ -26,7 +27,7 @@ from dask_dml.wrappers import ParallelPostFit
 
 
 def compare_models(
-    models: Mapping[str, Any], X: Any, y: Any = None, *, cv: Any = 5
+    models: Mapping[str, Any], X: Any, y: Any = None, *, cv: Any = 5, groups: Any = None
 ) -> pd.DataFrame:
     """Compare models by cross-validation: how good they are on held-out rows, and how fast.
 
@@ -46,6 +47,9 @@ def compare_models(
         Number of folds, or a splitter of `dask_dml.model_selection`, such as ``TimeSeriesSplit()``
         if the models are to predict what comes later. Folds of a number are neighbouring rows, with
         equal shares of the classes, as in scikit-learn.
+    groups : array-like of shape (n,) or str, optional
+        Group of each row, such as a patient, or its column in X, for splitters like ``GroupKFold``.
+        If `cv` is a number, the folds keep the rows of each group together.
 
     Returns
     -------
@@ -92,35 +96,46 @@ def compare_models(
     Name: accuracy, dtype: float64
     """
     is_of_classes = _check_models(models)
-    with keep_rows(*open_with_target(X, y)) as (features, target):
-        return _compare(models, features, target, cv, is_of_classes)
+    X, y = open_with_target(X, y)
+    if isinstance(groups, str):
+        if groups not in getattr(X, "columns", ()):
+            raise DataError(f"X has no column {groups!r}: give groups a column's name or values")
+        groups = X[groups]
+    if groups is not None and isinstance(cv, Integral):
+        cv = (StratifiedGroupKFold if is_of_classes else GroupKFold)(cv)
+    with keep_rows(X, y, groups) as (X, y, groups):
+        return _compare(models, X, y, groups, cv=cv, is_of_classes=is_of_classes)
 
 
-def _compare(models: Any, X: Any, y: Any, cv: Any, is_of_classes: bool) -> pd.DataFrame:
+def _compare(
+    models: Any, X: Any, y: Any, groups: Any, *, cv: Any, is_of_classes: bool
+) -> pd.DataFrame:
     main = "log_loss" if is_of_classes else "rmse"
     rows = open_rows(X, y)
     rows.refuse_pinned("compare_models")
     first = next(iter(models.values()))
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])
-    splits = [
-        (np.sort(as_indices(train)), np.sort(as_indices(test)))  # each partition is read once
-        for train, test in check_cv(cv, labels, classifier=is_of_classes).split(labels, labels)
-    ]
+    splitter = check_cv(cv, labels, classifier=is_of_classes)
+    by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
+    splits = [(*map(as_indices, split),) for split in splitter.split(X, labels, **by_group)]
     if is_of_classes:
         splits = _without_unknown_classes(splits, labels)
     found: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
     for split in splits:
-        parts = [
-            (_safe_indexing(X, part), None if y is None else _safe_indexing(y, part))
-            for part in split
-        ]
         for name, model in models.items():
             if name in errors:
                 continue
-            if rows.is_lazy and not _takes_lazy_rows(model):
+            numbers = split
+            if rows.is_lazy and takes_lazy_data(model):
+                numbers = (*map(np.sort, split),)  # each partition is read once
+            elif rows.is_lazy:
                 model = ParallelPostFit(model)
+            parts = [
+                (_safe_indexing(X, part), None if y is None else _safe_indexing(y, part))
+                for part in numbers
+            ]
             try:
                 found[name].append(_measure(clone(model), *parts))
             except Exception as error:  # noqa: BLE001 - any kind, of any package
@@ -174,16 +189,6 @@ def _check_models(models: Any) -> bool:
             f"compare_models: {listed}: compare classifiers and regressors separately"
         )
     return "classifier" in kinds.values()
-
-
-def _takes_lazy_rows(model: Any) -> bool:
-    """Return whether a model and all of its parts are estimators of this package."""
-    parts = [part for part in (model, *model.get_params().values()) if hasattr(part, "fit")]
-    return all(
-        type(part) is Pipeline
-        or any(kind.__module__.startswith("dask_dml.") for kind in type(part).__mro__)
-        for part in parts
-    )
 
 
 def _measure(model: Any, train: tuple[Any, Any], test: tuple[Any, Any]) -> dict[str, float]:

@@ -83,11 +83,12 @@ _FORMER: dict[str, tuple[list[Any], str] | None] = {
 def accepts_former(function: Callable[P, T]) -> Callable[P, T]:
     """Let a function take the arguments that it has in dask-ml; an error says what to use now."""
     signatures = (inspect.signature(function, follow_wrapped=follow) for follow in (True, False))
-    former = _FORMER.keys() - {name for own in signatures for name in own.parameters}
+    # A set would change its order when pickled, and Dask could not hash a subclass in a script.
+    former = sorted(_FORMER.keys() - {name for own in signatures for name in own.parameters})
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        for name in former & kwargs.keys():
+        for name in kwargs.keys() & former:
             value, known = kwargs.pop(name), _FORMER[name]
             if known is not None and repr(value) not in map(repr, known[0]):  # it may be an array
                 owner = function.__qualname__.removesuffix(".__init__")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import warnings
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import field, replace
@@ -15,11 +16,11 @@ import dask.array as da
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from dask.base import is_dask_collection
 from dask.delayed import delayed
 from dask.utils import M
-from sklearn.base import BaseEstimator, MetaEstimatorMixin, clone, is_classifier, is_regressor
+from sklearn.base import BaseEstimator, ClassifierMixin, MetaEstimatorMixin, RegressorMixin, clone
 from sklearn.metrics import check_scoring
+from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils._set_output import _safe_set_output
@@ -29,8 +30,6 @@ from sklearn.utils.validation import _is_fitted, check_is_fitted
 from dask_dml.data.ingest.rows import (
     align_row_chunks,
     as_predictions,
-    compute_columns,
-    compute_known_columns,
     delayed_chunks,
     is_of_frame,
     known_lengths,
@@ -46,8 +45,8 @@ from dask_dml.engine.query import Block
 from dask_dml.engine.workers.small_data import load_into_this_process
 from dask_dml.engine.workers.tasks import new_run_id
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.matrix.categorical import CategoricalBlock
-from dask_dml.matrix.rows import stack_rows
+from dask_dml.interop import as_standard, route_weights, takes_lazy_data, to_memory
+from dask_dml.metrics.scorer import adapt_to_lazy_data, uses_only_predictions
 from dask_dml.parameters import no_effect, with_parameters
 from dask_dml.rows import Rows, open_rows
 from dask_dml.runtime import Runtime
@@ -79,10 +78,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     estimator : estimator of scikit-learn, or another one like these
         It takes matrices if the rows are an array, and parts of the frame if they are a frame.
     scoring : str, callable or None
-        Metric of `score`, as in scikit-learn; None is accuracy or R2.
+        Metric of `score`, as in scikit-learn; None is the estimator's own `score`.
     predict_meta, predict_proba_meta, transform_meta : array or DataFrame, optional
-        Something like the results of these methods. It is only needed if the estimator refuses
-        made-up rows, by which their type is found otherwise.
+        Something like the results of these methods. Without it, their type is inferred from a
+        made-up row or, if the estimator rejects that, by computing the first block.
 
     Examples
     --------
@@ -115,28 +114,34 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         **options
             Further arguments of its `fit`.
         """
-        rows = _open_rows(X, y)
-        X, y, *given = _fetch([rows.X, rows.y, *options.values()])
+        rows, names = _open_rows(X, y), _dataset_names(X)
+        options = route_weights(self.estimator, rows.sample_weight, options)
+        X, y, *given = to_memory(rows.X, rows.y, *options.values())
+        X = as_standard(X, names)
         self.estimator.fit(X, y, **dict(zip(options, given, strict=True)))
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
-        """Compute the score that `scoring` names, from predictions that are made block by block.
+        """Compute the score that `scoring` names, or else the estimator's own.
+
+        Metrics get predictions that are made block by block. A custom `score` method, or a function
+        of the estimator, X and y, gets all rows in memory.
 
         Parameters
         ----------
         X, y, sample_weight : see the estimator
         """
-        model, scoring = self._model, self.scoring
-        if scoring is None:
-            scoring = "accuracy" if is_classifier(model) else "r2" if is_regressor(model) else None
-        scorer, rows = check_scoring(model, scoring), _open_rows(X, y, sample_weight)
-        if scoring is None:  # a score of the estimator's own needs all rows
-            X, y, weight = _fetch([rows.X, rows.y, rows.sample_weight])
-            return scorer(model, X, y, **({} if weight is None else {"sample_weight": weight}))
-        known = compute_known_columns(y=rows.y, sample_weight=rows.sample_weight)
-        metas = {name: getattr(self, name) for name in vars(self) if name.endswith("_meta")}
-        return scorer(_Computing(model, **metas), X, known.pop("y"), **known)
+        model, rows = self._model, _open_rows(X, y, sample_weight)
+        scoring = _default_scoring(model) if self.scoring is None else self.scoring
+        scorer = check_scoring(model, scoring)
+        weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        if rows.is_lazy and uses_only_predictions(scorer):
+            return adapt_to_lazy_data(scorer)(self, X, rows.y, **weights)
+        if rows.is_lazy and scoring is None and takes_lazy_data(model):
+            return scorer(model, X, y, **weights)
+        names = self._block_names(X)
+        X, y, *given = to_memory(rows.X, rows.y, *weights.values())
+        return scorer(model, as_standard(X, names), y, **dict(zip(weights, given, strict=True)))
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Choose the container of transformed rows, as in scikit-learn."""
@@ -168,6 +173,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def __sklearn_tags__(self) -> Any:
         return super().__sklearn_tags__() if self.estimator is None else get_tags(self.estimator)
 
+    def _block_names(self, X: Any) -> list[str] | None:
+        """Return the feature names of a dataset if the estimator was fitted with names."""
+        return _dataset_names(X) if hasattr(self._model, "feature_names_in_") else None
+
     def _map(self, method: str, X: Any) -> Any:
         """Apply a method of the estimator to all blocks."""
         model = self._model
@@ -178,10 +187,11 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
-        none = self._find_result(method, blocks, frame)
+        names = self._block_names(X)
+        none = self._infer_meta(method, blocks, frame, names)
         with suppress(TypeError):  # a model with a lock or a session has no copy
             model = deepcopy(model)  # a later fit must not change lazy results
-        apply = partial(_apply, model, method, none)
+        apply = partial(_apply, model, method, names, none)
         if hasattr(none, "iloc"):
             import dask.dataframe as dd
 
@@ -196,7 +206,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return da.Array(found.dask, found.name, found.chunks, meta=none)
         return found
 
-    def _find_result(self, method: str, blocks: da.Array, frame: Any) -> Any:
+    def _infer_meta(self, method: str, blocks: da.Array, frame: Any, names: Any) -> Any:
         """Return what a method gives for no rows, by which Dask knows its type."""
         model, given = self._model, getattr(self, f"{method}_meta", None)
         if given is not None:
@@ -206,30 +216,26 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         else:
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
-        try:
-            found = getattr(model, method)(row)
-        except (TypeError, ValueError) as error:
-            classes = getattr(model, "classes_", np.empty(0) if is_regressor(model) else None)
-            if method.startswith("predict") and isinstance(classes, np.ndarray):
-                return classes[:0] if method == "predict" else np.empty((0, len(classes)))
-            name = f"{type(self).__name__}({method}_meta=...)"
+        apply, meta = partial(_apply, model, method, names, None), None
+        # A model may reject a made-up row in any way, and its warnings are not about the data.
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+            meta = _without_rows(apply, row)
+        if meta is None:
+            parts = blocks.to_delayed().ravel() if frame is None else frame.to_delayed()
+            tasks = (delayed(partial(_without_rows, apply), pure=False)(part) for part in parts)
+            metas = (run([task], is_local=False)[0] for task in tasks)
+            meta = next((each for each in metas if each is not None), None)
+        if meta is None:
             raise DataError(
-                f"{type(model).__name__}.{method} refuses a made-up row, so the type of its result "
-                f"is unknown: give {name} an array or a frame like it. It says: {error}"
-            ) from error
-        if isinstance(found, list):
+                f"X has no rows, so the type of the result of {type(model).__name__}.{method} is "
+                f"unknown: give {type(self).__name__}({method}_meta=...) an example of it"
+            )
+        if isinstance(meta, list):
             raise IncompatibleError(
                 f"{type(model).__name__}.{method} returns a matrix for each of several targets, "
                 "and lazy predictions have one target: wrap one model for each target"
             )
-        return found[:0]
-
-
-class _Computing(ParallelPostFit):
-    """Gives scorers computed predictions."""
-
-    def _map(self, method: str, X: Any) -> Any:
-        return compute_columns(rows=super()._map(method, X))["rows"]
+        return meta
 
 
 @with_parameters
@@ -304,11 +310,11 @@ class Incremental(ParallelPostFit):
         if self.scoring is not None:
             check_scoring(model, self.scoring)  # before the work
         rows = _open_rows(X, y, options.pop("sample_weight", None))
-        options = dict(zip(options, _fetch([*options.values()]), strict=True))
+        options = dict(zip(options, to_memory(*options.values()), strict=True))
         takes_classes = "classes" in signature(model.partial_fit).parameters
         needs_classes = takes_classes and not ("classes" in options or hasattr(model, "classes_"))
         if not rows.is_lazy:
-            X, y, weight = _fetch([rows.X, rows.y, rows.sample_weight])
+            X, y, weight = to_memory(rows.X, rows.y, rows.sample_weight)
             if needs_classes and y is not None:
                 options["classes"] = np.unique(np.asarray(y))
             self.estimator_ = _learn(
@@ -374,14 +380,33 @@ def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
     )
 
 
-def _as_plain(X: Any) -> Any:
-    """Convert categories to what scikit-learn takes."""
-    return X.to_csr() if isinstance(X, CategoricalBlock) else X
+def _dataset_names(X: Any) -> list[str] | None:
+    """Return the feature names if X is a dataset that has some, since its blocks have none."""
+    rows = open_rows(X, reads_files=isinstance(X, str | os.PathLike))
+    return None if rows.dataset is None else rows.names
 
 
-def _apply(model: Any, method: str, none: Any, X: Any) -> Any:
+def _default_scoring(model: Any) -> Any:
+    """Return the scoring that is known to equal the model's `score` method, or else None."""
+    method = getattr(type(model), "score", None)
+    if type(model) is Pipeline:
+        return _default_scoring(model.steps[-1][1])
+    if method is GridSearchCV.score and hasattr(model, "best_estimator_"):  # that of all searches
+        if model.scoring is None:
+            return _default_scoring(model.best_estimator_)
+        scorer = model.scorer_[model.refit] if isinstance(model.scorer_, dict) else model.scorer_
+        return scorer if uses_only_predictions(scorer) else None
+    return {ClassifierMixin.score: "accuracy", RegressorMixin.score: "r2"}.get(method)
+
+
+def _apply(model: Any, method: str, names: Any, none: Any, X: Any) -> Any:
     """Apply a method to a block; scikit-learn refuses those without rows."""
-    return getattr(model, method)(_as_plain(X)) if X.shape[0] else none
+    return getattr(model, method)(as_standard(X, names)) if X.shape[0] else none
+
+
+def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:
+    result = apply(X)
+    return None if result is None else result[:0]
 
 
 def _read_labels(needs_classes: bool, values: Any) -> tuple[int, Any]:
@@ -392,17 +417,5 @@ def _learn(options: Mapping[str, Any], has_target: bool, model: Any, block: Bloc
     """Call `partial_fit` for a block."""
     weight = block.sample_weight
     given = options if weight is None else {**options, "sample_weight": weight}
-    model.partial_fit(_as_plain(block.X), block.y if has_target else None, **given)
+    model.partial_fit(as_standard(block.X), block.y if has_target else None, **given)
     return model
-
-
-def _fetch(given: Sequence[Any]) -> list[Any]:
-    """Compute what is lazy, all together."""
-    found, lazy = list(given), [n for n, values in enumerate(given) if is_dask_collection(values)]
-    parts = [np.array(given[n].to_delayed(optimize_graph=False)) for n in lazy]
-    rows = run([each.reshape(len(each), -1).tolist() for each in parts], is_local=False)
-    for n, blocks in zip(lazy, rows, strict=True):
-        whole = [block[0] if len(block) == 1 else np.hstack(block) for block in blocks]
-        is_frame = hasattr(whole[0], "iloc")
-        found[n] = pd.concat(whole) if is_frame else _as_plain(stack_rows(whole))
-    return found

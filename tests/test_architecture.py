@@ -101,6 +101,7 @@ row("opening", set())
 row("persistence", {"numpy", "sklearn"})
 row("rows", FRAMES)
 row("containers", FRAMES)
+row("interop", FRAMES)
 row("profiling", FRAMES)
 row("metrics", FRAMES)
 # What reports say of models needs the metrics, which need plots.

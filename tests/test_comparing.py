@@ -10,7 +10,7 @@ import sklearn.linear_model
 from sklearn.compose import make_column_transformer
 from sklearn.ensemble import AdaBoostClassifier
 from sklearn.exceptions import FitFailedWarning
-from sklearn.model_selection import StratifiedKFold, cross_val_score
+from sklearn.model_selection import GroupKFold, StratifiedKFold, cross_val_score
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
@@ -147,3 +147,17 @@ def test_folds_may_be_masks_and_the_target_a_name():
     numbers = [(np.arange(30), np.arange(30, 100))]
     expected = dml.compare_models(models, table[["x"]], table["y"], cv=numbers)
     assert found["rmse"]["linear"] == expected["rmse"]["linear"]
+
+
+@pytest.mark.parametrize("cv", [3, GroupKFold(3)], ids=["number", "splitter"])
+def test_folds_keep_the_rows_of_a_group_together(cv):
+    patient = np.tile(np.arange(9), 10)
+    table = pd.DataFrame({"patient": patient, "y": np.sin(patient)})
+    expected = cross_val_score(
+        Ridge(), table[["patient"]], table["y"], groups=patient, cv=GroupKFold(3)
+    )
+    rows, groups = (
+        (dd.from_pandas(table, npartitions=2), "patient") if cv == 3 else (table, patient)
+    )
+    compared = dml.compare_models({"linear": Ridge()}, rows, "y", cv=cv, groups=groups)
+    assert compared["r2"]["linear"] == pytest.approx(expected.mean())

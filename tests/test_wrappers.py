@@ -13,7 +13,13 @@ from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.feature_extraction.text import TfidfVectorizer
-from sklearn.linear_model import LinearRegression, LogisticRegression, SGDClassifier, SGDRegressor
+from sklearn.linear_model import (
+    LinearRegression,
+    LogisticRegression,
+    PoissonRegressor,
+    SGDClassifier,
+    SGDRegressor,
+)
 from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder
@@ -100,18 +106,44 @@ def test_texts_are_rows_too():
     assert words.shape[1] == 5
 
 
-def test_a_result_of_unknown_type_needs_an_example(rows):
+def test_real_rows_give_the_type_of_a_result_if_a_made_up_one_is_rejected(rows):
     def refuse_ones(X):
         if (X == 1).any():
-            raise ValueError("no ones")
+            raise KeyError("no ones")
         return X * 2
 
-    X, lazy = rows[0], da.from_array(rows[0], chunks=(300, 4))
+    X, lazy = rows[0], da.from_array(rows[0], chunks=((0, 300, 700), 4))
     model = ParallelPostFit(FunctionTransformer(refuse_ones).fit(X))
-    with pytest.raises(DataError, match=r"ParallelPostFit\(transform_meta=...\).*no ones"):
-        model.transform(lazy)
-    model.set_params(transform_meta=X[:1])
     np.testing.assert_array_equal(model.transform(lazy), 2 * X)
+    with pytest.raises(DataError, match=r"no rows.*ParallelPostFit\(transform_meta=...\)"):
+        model.transform(lazy[:0])
+    model.set_params(transform_meta=X[:1])
+    assert model.transform(lazy[:0]).compute().shape == (0, 4)
+
+
+def test_a_model_of_categories_predicts_several_targets():
+    table = pd.DataFrame({"town": ["north", "south", "west"] * 4})
+    model = make_pipeline(OneHotEncoder(), LinearRegression())
+    model.fit(table, np.arange(24.0).reshape(12, 2) % 6)
+    predicted = ParallelPostFit(model).predict(dd.from_pandas(table, npartitions=2))
+    np.testing.assert_allclose(predicted.compute(), model.predict(table))
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        GridSearchCV(LogisticRegression(), {"C": [1.0]}, scoring="roc_auc", cv=2),
+        GridSearchCV(LogisticRegression(), {}, scoring=["f1", "recall"], refit="recall", cv=2),
+        make_pipeline(PCA(), PoissonRegressor()),
+    ],
+    ids=["one score", "two scores", "deviance"],
+)
+def test_the_default_score_is_the_estimators_own(rows, model):
+    X, y = rows[0], (rows[1] == "yes").astype(int)
+    wrapped = ParallelPostFit(model).fit(X, y)
+    lazy = da.from_array(X, chunks=(400, 4)), da.from_array(y, chunks=400)
+    assert wrapped.score(*lazy) == pytest.approx(model.score(X, y))
+    assert wrapped.score(X, y) == model.score(X, y)
 
 
 def test_a_model_of_categories_needs_no_example(rows):

@@ -40,6 +40,11 @@ _PENALTIES: dict[type, tuple[str, ...]] = {
 }
 # Each training set has a Hessian of this many coefficients for each penalty.
 _MOST_COORDINATES = 2000
+# Values that vary by less than this fraction of their distance from the mean of all rows lose too
+# many digits when that mean is subtracted.
+_LEAST_VARIATION = 1e-3
+# A column with a larger deviation may look constant in a training set just because of rounding.
+_LARGEST_SCALE = 1e3
 
 # scikit-learn's names of scores that are sums over rows, given the survey of all rows.
 SUMMED_SCORES: dict[str, Callable[[Survey], folds.Metric]] = {
@@ -58,6 +63,11 @@ def penalties_of(model: Any) -> tuple[str, ...]:
     names = _PENALTIES.get(type(model), ())
     if not names or model.warm_start or getattr(model, "positive", False):
         return ()
+    # Without a penalty, a coefficient that the training rows do not determine would keep its value
+    # from a shared point, which other folds have learnt from the test rows.
+    is_penalised = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
+    if not is_penalised or getattr(model, "penalty", "l2") is None:
+        return ()
     return names if model._runtime().plan.is_default else ()
 
 
@@ -73,7 +83,7 @@ def _make_folds(
     for train, _ in splits:
         numbers[train] = n_splits
     for k, (_, test) in enumerate(splits):
-        if np.any(numbers[test] < n_splits):
+        if np.any(numbers[test] < n_splits) or len(np.unique(test)) < len(test):
             raise IncompatibleError("some rows are tested twice")
         numbers[test] = k
     sizes = np.bincount(numbers, minlength=n_splits + 2)
@@ -141,6 +151,8 @@ def search_penalties(
         own = [_survey_again(total, y, weight, np.isin(numbers, each)) for each in sets]
         if any((each.class_rows == 0).any() for each in own):
             raise IncompatibleError("some training rows lack a class")
+        if not all(_is_summable(metric, total, y[test]) for _, test in splits):
+            metric = None
         encoded = [first._encode_target(each) for each in own]
         factors: list[Any] = [encoder.class_weight for _, encoder in encoded]
         if not all(np.array_equal(each, factors[0]) for each in factors[1:-1]):
@@ -194,6 +206,17 @@ def search_penalties(
     return found
 
 
+def _is_summable(metric: str | None, survey: Survey, y: NDArray[Any]) -> bool:
+    """Return whether sums over test rows with these targets give scikit-learn's score."""
+    if metric == "neg_log_loss":  # which scikit-learn refuses if a class is missing
+        return len(np.unique(y)) == len(survey.classes)
+    if metric in ("r2", "score") and not len(survey.classes):
+        y = y.astype(np.float64)
+        distance = abs(y.mean() - survey.target_moment1 / survey.weight)
+        return bool(y.std() > _LEAST_VARIATION * distance)
+    return True
+
+
 def _survey_again(
     survey: Survey, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
 ) -> Survey:
@@ -219,9 +242,13 @@ def _scales(
         n_rows = found.weight[[*each]].sum()
         square, spread = moments.moment2 / n_rows, moments.upper - moments.lower
         variance = square - (moments.moment1 / n_rows) ** 2
-        variance = np.where(variance > 1e-12 * square, variance, spread**2 / 12.0)
+        is_exact = np.where(
+            spread > 0.0, variance > _LEAST_VARIATION**2 * square, scale < _LARGEST_SCALE
+        )
+        if not is_exact.all():
+            raise IncompatibleError("outliers among the test rows dominate the scale of a column")
         # StandardScaler does not scale constant columns.
-        own = np.where(spread > 0.0, np.sqrt(variance), 1.0 / scale)
+        own = np.where(spread > 0.0, np.sqrt(np.abs(variance)), 1.0 / scale)
         scales.append(np.append(own, 1.0) if problem.fit_intercept else own)
     return scales
 

@@ -18,6 +18,7 @@ from dask_dml.model_selection.searching import (
     SuccessiveHalvingSearchCV,
     cross_val_predict,
     cross_val_score,
+    cross_validate,
 )
 from dask_dml.model_selection.splitting import compute_n_splits, train_test_split
 
@@ -38,5 +39,6 @@ __all__ = [
     "compute_n_splits",
     "cross_val_predict",
     "cross_val_score",
+    "cross_validate",
     "train_test_split",
 ]

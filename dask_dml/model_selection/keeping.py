@@ -26,6 +26,7 @@ from dask_dml.data.ingest.rows import (
     find_chunk_sizes,
     is_dask_frame,
     join_chunks,
+    settle_frames,
     unchanged,
     unwrap_array,
 )
@@ -69,7 +70,7 @@ def keep_rows(X: Any, *beside: Any) -> Iterator[list[Any]]:
 
 
 def _keep(given: list[Any], files: ExitStack) -> list[Any]:
-    opened = [v if is_dask_frame(v) else unwrap_array(v, "X") for v in given]
+    opened = [settle_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in given]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
     # Without optimisation, what the graphs share is computed once.
     grids = [_split(opened[n]) for n in lazy]

@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from copy import copy
 from dataclasses import field
+from functools import wraps
 from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
+import scipy.sparse
 import sklearn.model_selection
 from dask.delayed import Delayed
 from joblib import parallel_config
-from numpy.typing import NDArray
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
 from sklearn.model_selection._search import BaseSearchCV
+from sklearn.model_selection._validation import _enforce_prediction_order
 from sklearn.utils import _safe_indexing, check_random_state
+from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import _num_samples
 
 from dask_dml.data.ingest.rows import compute_columns
 from dask_dml.data.warning import warned_once
 from dask_dml.engine.checkpoint import Checkpoint
 from dask_dml.errors import IncompatibleError
+from dask_dml.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml.matrix.rows import stack_rows
+from dask_dml.metrics.scorer import adapt_to_lazy_data
 from dask_dml.model_selection.keeping import Results, keep_rows
-from dask_dml.model_selection.sharing import SharedPasses
+from dask_dml.model_selection.sharing import SharedPasses, as_indices
 from dask_dml.parameters import (
     AboveOne,
     Count,
@@ -34,9 +42,55 @@ from dask_dml.parameters import (
     wrong_argument,
 )
 from dask_dml.rows import open_rows
+from dask_dml.wrappers import ParallelPostFit
 
 # Hyperband's first models learn from at least this many rows.
 _LEAST_ROWS = 100
+_NO_PARTITION = (
+    "cross_val_predict only works for partitions: cross_val_predict(cv=...) must have each row in "
+    "one test set"
+)
+# Parameters of searches whose values may include estimators.
+_GRIDS = ("param_grid", "param_distributions", "parameters")
+
+
+@contextmanager
+def _open_data(
+    estimator: Any, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
+) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
+    """Read X, y and metadata once, and yield them in the form that all candidates take."""
+    X, y, *metadata = (
+        v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
+    )
+    params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+    stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
+    with ExitStack() as stack:
+        stack.enter_context(warned_once())
+        if stays_lazy:
+            X, y, *metadata = stack.enter_context(keep_rows(X, y, *metadata))
+            params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+        if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+            X, y = rows.dataset, rows.dataset.y if y is None else y
+            params = route_weights(estimator, X.sample_weight, params)
+        if not stays_lazy:
+            X, y, *metadata = to_memory(X, y, *params.values())
+            params = dict(zip(params, metadata, strict=True))
+        yield X, y, params
+
+
+def _of_best_estimator(name: str) -> Any:
+    """Make a method that also applies an estimator of another package to lazy data."""
+    inherited = getattr(BaseSearchCV, name)
+
+    @wraps(inherited)
+    def method(self: _Search, X: Any) -> Any:
+        best = getattr(self, "best_estimator_", None)
+        if takes_lazy_data(best) or not open_rows(X).is_lazy:
+            return inherited(self, X)
+        return getattr(ParallelPostFit(best), name)(X)
+
+    # scikit-learn's descriptor raises the AttributeError that says why a method is missing.
+    return available_if(lambda self: getattr(super(_Search, self), name))(method)
 
 
 class _Search:
@@ -45,6 +99,14 @@ class _Search:
     checkpoint: Checkpoint | str | Path | None
     pre_dispatch: Any = "all"  # a parameter of some searches
     _checked_cv_orig: Any
+    estimator: Any
+    scorer_: Any
+
+    predict = _of_best_estimator("predict")
+    predict_proba = _of_best_estimator("predict_proba")
+    predict_log_proba = _of_best_estimator("predict_log_proba")
+    decision_function = _of_best_estimator("decision_function")
+    transform = _of_best_estimator("transform")
 
     def fit(self, X: Any, y: Any = None, **params: Any) -> Self:
         """Fit and score all candidates, and then fit the best one to all rows.
@@ -52,10 +114,25 @@ class _Search:
         Rows and targets may be anything that the estimators of this package take. `params` are
         further arguments of the estimator's `fit`, and ``groups``.
         """
-        given = [v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())]
-        with keep_rows(*given) as (features, target, *beside):
-            self._search(features, target, dict(zip(params, beside, strict=True)))
+        grids = [getattr(self, name, None) for name in _GRIDS]
+        with _open_data(self.estimator, X, y, params, grids) as data:
+            self._search(*data)
         return self
+
+    def score(self, X: Any, y: Any = None, **params: Any) -> Any:
+        """Score the best estimator by `scoring`; `params` are metadata for the scorer."""
+        rows, search = open_rows(X), copy(self)
+        if rows.is_lazy and hasattr(self, "best_estimator_"):
+            if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+                X, y = rows.dataset, rows.dataset.y if y is None else y
+            if not takes_lazy_data(self.best_estimator_):
+                X, y, *metadata = to_memory(X, y, *params.values())
+                params = dict(zip(params, metadata, strict=True))
+            elif isinstance(self.scorer_, dict):
+                search.scorer_ = {n: adapt_to_lazy_data(each) for n, each in self.scorer_.items()}
+            else:
+                search.scorer_ = adapt_to_lazy_data(self.scorer_)
+        return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
         kept = None
@@ -70,10 +147,11 @@ class _Search:
         config = parallel_config(backend=backend)
         backend.__dict__["terminate"] = config.unregister  # the last fit is no part of the search
         try:
-            with config, warned_once():
+            with config:
                 super().fit(X, y, **params)  # type: ignore[misc]
         except ValueError:
-            if backend.failed is not None:  # scikit-learn's error hides the cause in a long text
+            # scikit-learn's error would hide the advice of our estimators in a long text.
+            if backend.failed is not None and takes_lazy_data(self.estimator):
                 backend.failed.raise_error()
             raise
 
@@ -112,9 +190,15 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
     ``l1_ratio``: all candidates and folds advance in the same passes over the rows. Their scores
     are those of separate fits up to `tol`. With `return_train_score` they are fitted one by one.
 
-    Transformers of a pipeline learn from the training rows of each fold, once for all candidates
-    that differ in the last step only. If there are others than one `StandardScaler`, folds follow
-    one another.
+    Transformers of a pipeline learn from the training rows of each fold. Scalers, imputers,
+    vectorizers and encoders other than `TargetEncoder` do so once for all candidates that differ in
+    the last step only. With other steps, subclasses or custom scorers, each candidate is fitted by
+    itself.
+
+    If a candidate has an estimator of another package, lazy data is loaded into this process as
+    pandas, NumPy or SciPy objects. To keep the steps before it lazy, wrap it in
+    `dask_dml.wrappers.ParallelPostFit` or `Incremental`. Custom scorers get their test set in
+    memory.
 
     ``with joblib.parallel_config("dask_dml")`` makes scikit-learn's own searches run like this.
 
@@ -264,36 +348,74 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
         return int(last[results[f"rank_test_{refit_metric}"][last].argmin()])
 
 
+def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
+    """Evaluate metrics by cross-validation, like scikit-learn's function of this name.
+
+    See `GridSearchCV` for how rows are read.
+    """
+    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_validate(**given)
+
+
 def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
     """Score an estimator by cross-validation, like scikit-learn's function of this name.
 
     See `GridSearchCV` for how rows are read.
     """
-    with keep_rows(X, y) as rows, parallel_config(backend=SharedPasses()), warned_once():
-        return sklearn.model_selection.cross_val_score(estimator, *rows, **options)
+    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_val_score(**given)
 
 
 def cross_val_predict(
     estimator: Any, X: Any, y: Any = None, *, method: str = "predict", **options: Any
-) -> NDArray[Any]:
+) -> Any:
     """Predict each row by a model that has not seen it, like scikit-learn's function of this name.
 
     Lazy rows are read once; see `GridSearchCV`. Their predictions are computed.
     """
+    with _open_arguments(estimator, X, y, options) as given:
+        if open_rows(given["X"]).is_lazy:
+            return _predict_lazy_folds(method=method, **given)
+        try:
+            return sklearn.model_selection.cross_val_predict(method=method, **given)
+        except ValueError as error:
+            if "only works for partitions" in str(error):
+                raise ValueError(_NO_PARTITION) from None
+            raise
+
+
+@contextmanager
+def _open_arguments(
+    estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
+) -> Iterator[dict[str, Any]]:
+    """Do what `_open_data` does for the arguments of a function of cross-validation."""
+    # The key of the groups is no name, so that no metadata can have it.
+    metadata = {**(options.get("params") or {}), "": options.get("groups")}
+    with _open_data(estimator, X, y, metadata) as (features, target, params):
+        data = {"X": features, "y": target, "groups": params.pop(""), "params": params}
+        yield {**options, "estimator": estimator, **data}
+
+
+def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: Any) -> Any:
     settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
-    with keep_rows(X, y) as (features, target), warned_once():
-        with parallel_config(require="sharedmem" if open_rows(features).is_lazy else None):
-            fits = sklearn.model_selection.cross_validate(
-                estimator, features, target, scoring=_skip_scoring, **settings, **options
-            )
-        tests = fits["indices"]["test"]
-        if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(features))):
-            raise ValueError("cross_val_predict(cv=...) must have each row in one test set")
-        predicted = [
-            compute_columns(rows=getattr(fitted, method)(_safe_indexing(features, test)))["rows"]
-            for fitted, test in zip(fits["estimator"], tests, strict=True)
-        ]
-    return np.concatenate(predicted)[np.argsort(np.concatenate(tests))]
+    with parallel_config(require="sharedmem"):
+        fits = sklearn.model_selection.cross_validate(
+            estimator, X, y, scoring=_skip_scoring, **settings, **options
+        )
+    tests = [*map(as_indices, fits["indices"]["test"])]
+    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(X))):
+        raise ValueError(_NO_PARTITION)
+    is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
+    classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
+    parts = []
+    for fitted, test in zip(fits["estimator"], tests, strict=True):
+        (part,) = to_memory(getattr(fitted, method)(_safe_indexing(X, test)))
+        part = part if scipy.sparse.issparse(part) else np.asarray(part)
+        if classes is not None:  # a training set may lack some
+            columns = np.searchsorted(classes, fitted.classes_)
+            part = _enforce_prediction_order(columns, part, len(classes), method)
+        parts.append(part)
+    return stack_rows(parts)[np.argsort(np.concatenate(tests))]
 
 
 def _skip_scoring(*_: Any) -> float:

@@ -5,6 +5,9 @@ scikit-learn gives the fits of a search to joblib. `SharedPasses` sees all of th
 - Linear models that differ in their penalties are fitted together, in the same passes.
 - Other candidates that differ in the last step of a pipeline share the rows that the steps before
   have transformed.
+
+Both are for steps and scorers that are known to give the results of separate fits. All others,
+including subclasses of known ones, are fitted and scored by scikit-learn's own code.
 """
 
 from __future__ import annotations
@@ -17,33 +20,61 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import sklearn.compose
+import sklearn.feature_extraction.text
+import sklearn.impute
+import sklearn.preprocessing
 from joblib import parallel_config, register_parallel_backend
 from joblib.parallel import ParallelBackendBase, get_active_backend
 from numpy.typing import NDArray
+from sklearn import get_config
 from sklearn.base import clone
 from sklearn.metrics import get_scorer
-from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
+from sklearn.metrics._scorer import _PassthroughScorer
 from sklearn.model_selection._validation import _fit_and_score, _score
 from sklearn.pipeline import Pipeline
-from sklearn.utils import _safe_indexing
+from sklearn.utils import _safe_indexing, get_tags
 from sklearn.utils.parallel import Parallel, delayed
 from sklearn.utils.validation import _check_method_params, _num_samples
 
+from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml.errors import DaskDMLError
+from dask_dml.feature_extraction import text
+from dask_dml.interop import takes_lazy_data
 from dask_dml.linear_model.searching import (
     SUMMED_SCORES,
     Split,
     penalties_of,
     search_penalties,
 )
+from dask_dml.metrics.scorer import adapt_to_lazy_data, is_standard_scorer
 from dask_dml.model_selection.keeping import Results, keep_rows
-from dask_dml.preprocessing import StandardScaler
 from dask_dml.rows import open_rows
 
 # joblib hands over the fits of a search as long as there are fewer than this many processes.
 _N_JOBS = 1000
 # Parameters by which linear models may differ that are fitted together.
 _PENALTIES = ("C", "alpha", "l1_ratio")
+# Transformers that treat each row by itself, and training rows like all others. `TargetEncoder`
+# does not, nor does scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
+_IN_BOTH = (
+    "MinMaxScaler OneHotEncoder OrdinalEncoder PolynomialFeatures QuantileTransformer RobustScaler "
+    "SplineTransformer StandardScaler"
+)
+_VECTORIZERS = "CountVectorizer HashingVectorizer TfidfTransformer TfidfVectorizer"
+_ROW_WISE = frozenset(
+    getattr(module, name)
+    for modules, names in (
+        ((preprocessing, sklearn.preprocessing), _IN_BOTH),
+        ((text, sklearn.feature_extraction.text), _VECTORIZERS),
+        ((impute, sklearn.impute), "SimpleImputer"),
+        ((compose, sklearn.compose), "ColumnTransformer"),
+        ((preprocessing,), "Categorizer DummyEncoder TableVectorizer"),
+        ((decomposition,), "IncrementalPCA PCA TruncatedSVD"),
+    )
+    for module in modules
+    for name in names.split()
+)
 
 
 def as_indices(rows: Any) -> NDArray[np.intp]:
@@ -64,6 +95,8 @@ class _Fit:
     def run(self) -> dict[str, Any]:
         """Fit and score the candidate by itself."""
         options = self.options | dict(zip(("train", "test"), self.split, strict=True))
+        if open_rows(self.X).is_lazy:
+            options["scorer"] = adapt_to_lazy_data(options["scorer"])
         result: dict[str, Any] = _fit_and_score(self.estimator, self.X, self.y, **options)
         return result
 
@@ -85,6 +118,21 @@ class _Fit:
         return train, test
 
     @property
+    def may_share(self) -> bool:
+        """Whether nothing but its score is asked of this fit, and by a scorer that we know."""
+        options = self.options
+        is_routed = get_config()["enable_metadata_routing"] and self.last_step
+        return (
+            is_standard_scorer(options["scorer"])
+            and not options.get("return_estimator")
+            and options["verbose"] <= 1  # above, each fit prints its result
+            and not getattr(options.get("caller"), "_skl_callbacks", None)
+            and "steps" not in self.parameters
+            # Any step may have requested the metadata, under any name.
+            and not (is_routed and (options["fit_params"] or options["score_params"]))
+        )
+
+    @property
     def last_step(self) -> str:
         """The prefix of the last step's parameters."""
         return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
@@ -102,17 +150,21 @@ class _Fit:
 
     def open_steps(self, parameters: Mapping[str, Any]) -> tuple[list[Any], Any]:
         """Return the transformers of a pipeline, and its last step, with some parameters."""
-        made = clone(self.estimator).set_params(**clone(parameters, safe=False))
+        made = self._configure(parameters)
         *steps, (_, last) = made.steps if type(made) is Pipeline else [("", made)]
         return [step for step in steps if step[1] not in (None, "passthrough")], last
 
     def describe(self) -> list[Any]:
         """Return what the result depends on, except the rows."""
-        estimator = clone(self.estimator).set_params(**clone(self.parameters, safe=False))
+        estimator = self._configure(self.parameters)
         scorer, idle = self.options["scorer"], ("callbacks", "checkpoint", "runtime")
         given = sorted(estimator.get_params().items())
         settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in idle]
         return [type(estimator), settings, getattr(scorer, "_scorers", scorer), *self.split]
+
+    def _configure(self, parameters: Mapping[str, Any]) -> Any:
+        estimator = clone(self.estimator)
+        return estimator.set_params(**clone(parameters, safe=False)) if parameters else estimator
 
 
 @dataclass(eq=False)
@@ -186,8 +238,9 @@ class SharedPasses(ParallelBackendBase):
                 if (found := self._kept.read(fit.describe())) is not None:
                     job.results = [found]
         with parallel_config(backend=self._separate):
-            self._run_together(fits)
-            for group in _divide(fits, by_split=True):
+            sharing = {job: fit for job, fit in fits.items() if fit.may_share}
+            self._run_together(sharing)
+            for group in _divide(sharing, by_split=True):
                 with ExitStack() as stack:
                     if shared := _encode_once([fits[job] for job in group], stack):
                         encoded = dict(zip(group, shared, strict=True))
@@ -198,7 +251,12 @@ class SharedPasses(ParallelBackendBase):
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
 
     def _run_together(self, fits: Mapping[_Job, _Fit]) -> None:
-        for group in _divide(fits, *_PENALTIES):
+        linear = {
+            job: fit
+            for job, fit in fits.items()
+            if job.results is None and penalties_of(fit.open_steps(fit.parameters)[1])
+        }
+        for group in _divide(linear, *_PENALTIES):
             if results := _fit_together([fits[job] for job in group]):
                 self._finish(group, results)
 
@@ -226,9 +284,9 @@ def _divide(fits: Mapping[_Job, _Fit], *names: str, by_split: bool = False) -> I
     groups = defaultdict(list)
     for job, fit in fits.items():
         if job.results is None:
-            rows = fit.X, fit.y, fit.options["train"] if by_split else None
+            rows = id(fit.X), id(fit.y), _split_key(fit) if by_split else None
             others = fit.divide_parameters(*names)[1]
-            key: Hashable = *map(id, rows), *((name, id(value)) for name, value in others.items())
+            key: Hashable = *rows, *((name, id(value)) for name, value in others.items())
             groups[key].append(job)
     yield from groups.values()
 
@@ -241,26 +299,36 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     the splits do.
     """
     started_s, first, options = time.perf_counter(), fits[0], fits[0].options
-    steps, last = first.open_steps(first.divide_parameters(*_PENALTIES)[1])
+    steps, last = first.open_steps(first.parameters)
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
-    penalties = [fit.divide_parameters(*_PENALTIES)[0] for fit in candidates.values()]
-    splits = {id(fit.options["train"]): fit.split for fit in fits}
+    splits = {_split_key(fit): fit.split for fit in fits}
     given, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
-    metric, score = _read_scorer(options)
-    is_scaled = [type(step) for _, step in steps] == [StandardScaler]
+    is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
+    # Those of a dataset count in the estimator's own `fit` and `score`, unless others are given.
+    own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
+    weight = own_weight if given.get(weight_name) is None else given[weight_name]
+    score_weight = (options["score_params"] or {}).get("sample_weight")
+    if score_weight is None and type(options["scorer"]) is _PassthroughScorer and not steps:
+        score_weight = own_weight
     if (
-        score is None
-        or options["return_train_score"]
-        or options.get("return_estimator")
+        options["return_train_score"]
         or hasattr(first.X, "owners")  # who keep their targets
         or not {*given} <= {weight_name}
-        or not {name for each in penalties for name in each} <= {*penalties_of(last)}
-        or not penalties_of(last)
+        or not {*(options["score_params"] or {})} <= {"sample_weight"}
+        or (score_weight is not None and score_weight is not weight)
+        or (own_weight is not None and steps and given.get(weight_name) is None)
         or len(fits) != len(candidates) * len(splits)
-        or (steps and not (is_scaled and last.fit_intercept))
+        or (steps and not (is_scaled and _is_row_wise(steps[0][1]) and last.fit_intercept))
     ):
         return None
-    models = [clone(last).set_params(checkpoint=None, **each) for each in penalties]
+
+    def score(fitted: Any, X: Any, y: Any, weights: Any) -> Any:
+        params = {} if score_weight is None else {"sample_weight": weights}
+        return _score(fitted, X, y, options["scorer"], params, options["error_score"])
+
+    metric = _summed_metric(options["scorer"]) if score_weight is weight else None
+    models = [fit.open_steps(fit.parameters)[1] for fit in candidates.values()]
+    models = [model.set_params(checkpoint=None) for model in models]
     X, scale = first.X, None
     try:
         if steps:
@@ -272,7 +340,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
         return None  # separate fits tell for each candidate what is wrong
     seconds, results = (time.perf_counter() - started_s) / len(fits), []
     for fit in fits:
-        of_split = scores[[*splits].index(id(fit.options["train"]))]
+        of_split = scores[[*splits].index(_split_key(fit))]
         own = of_split[[*candidates].index(id(fit.options["parameters"]))]
         result = {"fit_time": seconds, "score_time": 0.0, "fit_error": None, "test_scores": own}
         results.append(result | {"n_test_samples": len(fit.split[1])})
@@ -288,15 +356,14 @@ def _encode_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | Non
     """
     first, options = fits[0], fits[0].options
     steps, last = first.open_steps(first.divide_parameters()[1])
-    named = Pipeline(steps).get_params().values() if steps else ()
     prefix, given = first.last_step, options["fit_params"] or {}
     if (
         len(fits) == 1
         or not (steps or penalties_of(last))
-        # It transforms the rows that it learns from in another way than others.
-        or any("TargetEncoder" in type(value).__name__ for value in named)
-        or _read_scorer(options)[1] is None
-        or options.get("return_estimator")
+        or not all(_is_row_wise(step) for _, step in steps)
+        or not hasattr(last, "__sklearn_tags__")
+        or get_tags(last).input_tags.pairwise  # it would take the transformed rows for a kernel
+        or (open_rows(first.X).is_lazy and not takes_lazy_data([steps, last]))
         or not all(name.startswith(prefix) for name in given)
     ):
         return None
@@ -322,22 +389,26 @@ def _encode_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | Non
     ]
 
 
-def _read_scorer(options: dict[str, Any]) -> tuple[str | None, Any]:
-    """Return the score's name if it is a sum over rows, and a function that computes any score.
+def _is_row_wise(step: Any) -> bool:
+    """Return whether a step is known to transform each row by itself, and to leave X as it is."""
+    if step is None or isinstance(step, str):
+        return True
+    if type(step) is Pipeline:
+        return all(_is_row_wise(each) for _, each in step.steps)
+    if type(step) not in _ROW_WISE or not getattr(step, "copy", True):
+        return False
+    if isinstance(step, sklearn.compose.ColumnTransformer):
+        return all(map(_is_row_wise, [step.remainder, *(each[1] for each in step.transformers)]))
+    return True
 
-    The function is None if the scorer is the user's own, which may look at the features.
-    """
-    scorer = options["scorer"]
-    scorers = getattr(scorer, "_scorers", {"": scorer})
-    if not all(isinstance(each, _BaseScorer | _PassthroughScorer) for each in scorers.values()):
-        return None, None
-    is_weighted = (options["score_params"] or {}).get("sample_weight") is not None
 
-    def score(fitted: Any, X: Any, y: Any, weight: Any) -> Any:
-        weights = {"sample_weight": weight} if is_weighted else {}
-        return _score(fitted, X, y, scorer, weights, options["error_score"])
+def _split_key(fit: _Fit) -> tuple[int, int]:
+    return id(fit.options["train"]), id(fit.options["test"])
 
+
+def _summed_metric(scorer: Any) -> str | None:
+    """Return the name of a standard scorer if its score is a sum over rows."""
+    if type(scorer) is _PassthroughScorer:
+        return "score"
     known = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
-    name = "score" if isinstance(scorer, _PassthroughScorer) else known.get(repr(scorer))
-    is_fitted_weighted = any(v is not None for v in (options["fit_params"] or {}).values())
-    return name if is_fitted_weighted == is_weighted else None, score
+    return known.get(repr(scorer))

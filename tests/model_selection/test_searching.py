@@ -16,7 +16,6 @@ import sklearn.model_selection as theirs
 from dask import delayed
 from joblib import parallel_config
 from scipy.stats import loguniform, randint
-from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.metrics import make_scorer
 from sklearn.model_selection import KFold, ShuffleSplit
 from sklearn.pipeline import make_pipeline
@@ -33,6 +32,7 @@ from dask_dml.model_selection import (
     compute_n_splits,
     keeping,
 )
+from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
 N_ROWS, N_BLOCKS = 1_200, 6
@@ -113,32 +113,22 @@ def test_linear_models_have_the_scores_of_separate_fits(rows, model, other, grid
         assert_same_results(found, expected)
 
 
-class Scaler(TransformerMixin, BaseEstimator):
-    """Counts its fits."""
+@pytest.mark.parametrize("is_subclass", [False, True])
+def test_only_known_steps_are_fitted_once_for_each_fold(rows, monkeypatch, is_subclass):
+    class Subclass(StandardScaler):
+        pass
 
-    n_fits = 0
-
-    def fit(self, X, y=None):
-        Scaler.n_fits += 1
-        self.scale_ = np.asarray(X).std(axis=0)
-        return self
-
-    def transform(self, X):
-        return X / self.scale_
-
-
-def test_steps_before_the_last_one_are_fitted_once_for_each_fold(rows, monkeypatch):
-    monkeypatch.setattr(Scaler, "n_fits", 0)
-    grid = {"decisiontreeclassifier__max_depth": [1, 2, 3, 5]}
-    pipeline = make_pipeline(Scaler(), DecisionTreeClassifier(random_state=0))
-    source = Source(rows[0])
-    found = GridSearchCV(pipeline, grid, cv=3).fit(source.X, rows[1])
-    assert (source.n_reads, Scaler.n_fits) == (pytest.approx(1.0), 3 + 1)
-    assert_same_results(found, theirs.GridSearchCV(pipeline, grid, cv=3).fit(*rows))
-    monkeypatch.setattr(Scaler, "n_fits", 0)
+    fitted, learn = [], StandardScaler._fit_stand_in
+    monkeypatch.setattr(StandardScaler, "_fit_stand_in", lambda *a: fitted.append(1) or learn(*a))
+    grid = {"gaussiannb__var_smoothing": [1e-9, 10.0]}
+    pipeline = make_pipeline(Subclass() if is_subclass else StandardScaler(), GaussianNB())
+    source, n_fits = Source(rows[0]), (4 if is_subclass else 2) + 1
+    found = GridSearchCV(pipeline, grid, cv=2).fit(source.X, rows[1])
+    assert (source.n_reads, len(fitted)) == (pytest.approx(1.0), n_fits)
+    assert_same_results(found, theirs.GridSearchCV(pipeline, grid, cv=2).fit(*rows))
     with parallel_config("dask_dml"):
-        assert_same_results(theirs.GridSearchCV(pipeline, grid, cv=3).fit(*rows), found)
-    assert Scaler.n_fits == 3 + 1
+        assert_same_results(theirs.GridSearchCV(pipeline, grid, cv=2).fit(source.X, rows[1]), found)
+    assert len(fitted) == 2 * n_fits
 
 
 def test_lazy_frames_and_plain_targets_stay_together_in_shuffled_splits(rows):
