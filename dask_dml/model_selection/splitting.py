@@ -269,14 +269,14 @@ def _split_frames(
     That is a position, a time, a hash of the group or a random number. Test rows are above another
     edge.
     """
-    from dask_dml.data.ingest.partitions import have_same_rows, per_partition
+    from dask_dml.data.ingest.partitions import count_partitions, have_same_rows, per_partition
 
     given = [*frames, *([] if key is None else [key])]
     is_aligned, given = have_same_rows(given), settle_frames(*given)
     test, train = shares
     place: Any = None
     edges: Any = 1.0 - train, test
-    starts: Any = range(len(given[0].divisions) - 1)
+    starts: Any = range(count_partitions(given[0]))
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(given[-1]), initial=0)
         n_test = math.ceil(round(test * n_rows, 6))

@@ -18,7 +18,13 @@ from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml.data.columns.stand_ins import Column, StandIn
-from dask_dml.data.columns.targets import MOST_LABELS, N_GROUPS, add_moments, group_rows
+from dask_dml.data.columns.targets import (
+    GROUP_COLUMN,
+    MOST_LABELS,
+    N_GROUPS,
+    add_moments,
+    group_rows,
+)
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     FrameEncoding,
@@ -33,8 +39,6 @@ from dask_dml.data.ingest.rows import (
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing.transformers import Encoder
 
-# The name of the column that has the group of each training row.
-_GROUP = "\0group"
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 
 
@@ -236,20 +240,20 @@ def _with_groups(table: FrameEncoding, y: Any) -> Any:
         y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
     numbers, meta = (
         per_partition(range(len(table.lengths or ()))),
-        frame._meta.assign(**{_GROUP: 0}),
+        frame._meta.assign(**{GROUP_COLUMN: 0}),
     )
     return frame.map_partitions(_add_groups, y, numbers, meta=meta, enforce_metadata=False)
 
 
 def _add_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
-    return part.assign(**{_GROUP: group_rows(part, y, number)})
+    return part.assign(**{GROUP_COLUMN: group_rows(part, y, number)})
 
 
 def _cross_fit(
     encoders: Sequence[TargetEncoder], columns: Any, before: Callable[[Any], Any], part: Any
 ) -> NDArray[np.float64]:
     """Encode each row of a partition by the encoder that has not seen its fold."""
-    folds, X = part[_GROUP].to_numpy() % len(encoders), part.drop(columns=_GROUP)
+    folds, X = part[GROUP_COLUMN].to_numpy() % len(encoders), part.drop(columns=GROUP_COLUMN)
     X = X if before is unchanged else as_frame(X, before, columns)
     encoded = np.empty((len(X), len(encoders[0]._sources)))
     for fold, encoder in enumerate(encoders):

@@ -13,6 +13,7 @@ from dask.delayed import Delayed, delayed
 from scipy.sparse import csr_matrix, hstack, issparse
 
 from dask_dml.data.columns.stand_ins import StandIn
+from dask_dml.data.columns.targets import GROUP_COLUMN
 from dask_dml.data.ingest.columns import check_numeric, non_numeric_kind
 from dask_dml.data.ingest.rows import (
     EncodedRows,
@@ -21,6 +22,7 @@ from dask_dml.data.ingest.rows import (
     compose_forms,
     is_dask_frame,
     read_local_features,
+    settle_frames,
     unchanged,
     unwrap_array,
 )
@@ -129,11 +131,9 @@ def join_features(
     """
     import dask.dataframe as dd
 
-    from dask_dml.data.ingest.partitions import is_settled, settle
-
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
-    if any(map(is_settled, frames)):  # Dask would join the small files of the others
-        frames = settle(*frames)
+    if any(GROUP_COLUMN in frame.columns for frame in frames):
+        frames = settle_frames(*frames)  # as that of a cross-fitted branch is
     joined = dd.map_partitions(
         _join_partitions,
         *frames,

@@ -20,6 +20,8 @@ from dask_dml.errors import DataError
 
 # Random groups of rows, of which cross fitting makes its folds.
 N_GROUPS = 10
+# The name of the column that has the group of each training row.
+GROUP_COLUMN = "\0group"
 # Targets with more values, or with fractions, are continuous.
 MOST_LABELS = 100
 # Stands for all levels that are not counted.

@@ -24,25 +24,15 @@ from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPy
 from dask.task_spec import DataNode
 from dask.utils import get_default_shuffle_method
 
-
-class _SettledReader:
-    """Keeps the optimiser from fusing or skipping files. It still selects columns."""
-
-    _filter_passthrough = False
-    _fusion_compression_factor = 1
-
-
-class _SettledFSSpecReader(_SettledReader, ReadParquetFSSpec):
-    pass
-
-
-class _SettledArrowReader(_SettledReader, ReadParquetPyarrowFS):
-    pass
-
-
+# Readers whose files the optimiser neither fuses nor skips; it still selects their columns. Classes
+# without a global name are pickled by value, so the scheduler does not need this package for them.
 _READERS: dict[Any, Any] = {
-    ReadParquetFSSpec: _SettledFSSpecReader,
-    ReadParquetPyarrowFS: _SettledArrowReader,
+    reader: type(
+        f"Settled{reader.__name__}",
+        (reader,),
+        {"_filter_passthrough": False, "_fusion_compression_factor": 1},
+    )
+    for reader in (ReadParquetFSSpec, ReadParquetPyarrowFS)
 }
 
 
@@ -61,11 +51,6 @@ def settle(*frames: Any) -> list[Any]:
     # Tuning fixes the number of partitions of a groupby.
     together = _settle_expression(together, {}).rewrite("tune", {})
     return [new_collection(each) for each in together.args]
-
-
-def is_settled(frame: Any) -> bool:
-    """Whether a frame reads Parquet files that Dask may no longer fuse."""
-    return any(isinstance(node, _SettledReader) for node in frame.expr.walk())
 
 
 def _first(*partitions: Any) -> Any:
@@ -99,6 +84,15 @@ def _shuffle_parameter(node: Any) -> str | None:
     """Return the name of the parameter that says how an expression shuffles rows, if it may."""
     name = "method" if isinstance(node, ShuffleBase) else "shuffle_method"
     return name if name in node._parameters else None
+
+
+def count_partitions(frame: Any) -> int:
+    """Return the number of partitions that a settled frame is computed in.
+
+    ``npartitions`` may be more than `repartition` can make. After a sort it also computes while it
+    holds a lock that the scheduler of a LocalCluster needs, which deadlocks in Python 3.11.
+    """
+    return int(frame.optimize(fuse=False).npartitions)
 
 
 def share_source(frames: Sequence[Any]) -> bool:

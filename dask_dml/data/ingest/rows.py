@@ -651,11 +651,14 @@ def _from_partitions(given: dict[str, _Partitions]) -> dict[str, da.Array]:
     """
     import dask.dataframe as dd
 
+    from dask_dml.data.ingest.partitions import count_partitions, settle, share_source
+
     frames: dict[int, dict[str, _Partitions]] = {}
-    settled = settle_frames(*(parts.frame for parts in given.values()))
+    settled = settle(*(parts.frame for parts in given.values()))
+    is_shared = len(settled) == 1 or share_source(settled)
     for (name, parts), frame in zip(given.items(), settled, strict=True):
-        # `npartitions` is what `repartition` was asked for, which may be more than it can make.
-        frames.setdefault(len(frame.divisions), {})[name] = parts._replace(frame=frame)
+        group = 0 if is_shared else count_partitions(frame)
+        frames.setdefault(group, {})[name] = parts._replace(frame=frame)
     tasks: dict[Any, Any] = {}
     layer = "partitions-" + tokenize(frames)
     made = []
