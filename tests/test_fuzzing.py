@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 
+import numpy as np
 import pytest
+from fuzzing.programs import Program, catalogue
+from sklearn.base import BaseEstimator
+
+import dask_dml
 
 FOLDER = Path(__file__).with_name("fuzzing")
-NAMES = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem != "run")
+NAMES = [module.name for module in iter_modules([str(FOLDER)]) if module.name != "run"]
 
 
 @pytest.mark.slow
@@ -18,3 +26,38 @@ def test_random_inputs_are_read_right_or_refused(name):
     command = [sys.executable, str(FOLDER / "run.py"), name, "--seconds", "10"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+
+
+@pytest.mark.filterwarnings("ignore")  # both sides warn, of convergence for example
+@pytest.mark.parametrize("seed", range(8))
+def test_a_random_program_agrees_with_pandas_and_scikit_learn(seed, tmp_path):
+    Program(np.random.default_rng(seed), tmp_path).run(without=["embeddings"])  # a download
+
+
+def list_public_names():
+    """Yield the estimators, transformers, splitters and metrics of the public modules."""
+    for name in catalogue.MODULES:
+        module = import_module(f"dask_dml.{name}")
+        for each in getattr(module, "__all__", dir(module)):
+            value = getattr(module, each)
+            is_metric = hasattr(value, "__wrapped__") or each.endswith("_score")
+            if is_metric or not name.startswith("metrics"):
+                yield each
+
+
+def test_every_estimator_transformer_splitter_and_metric_takes_part_in_the_programs():
+    trees = [ast.parse(path.read_text("utf-8")) for path in (FOLDER / "programs").glob("*.py")]
+    nodes = [node for tree in trees for node in ast.walk(tree)]
+    used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    used |= {node.value for node in nodes if isinstance(node, ast.Constant)}
+    assert {*list_public_names()} - used == set()
+
+
+def test_the_programs_know_every_module_that_exports_an_estimator():
+    known = {getattr(catalogue.OURS, name) for name in list_public_names()}
+    for each in iter_modules(dask_dml.__path__, "dask_dml."):
+        if each.name != "dask_dml.core":  # which has the base class
+            module = import_module(each.name)
+            exported = [getattr(module, name) for name in getattr(module, "__all__", ())]
+            classes = {c for c in exported if isinstance(c, type) and issubclass(c, BaseEstimator)}
+            assert classes <= known, each.name

@@ -18,6 +18,7 @@ import traceback
 import warnings
 from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 from tempfile import TemporaryDirectory
 
 import numpy as np
@@ -50,7 +51,7 @@ def raise_timeout(*_) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    names = sorted(path.stem for path in Path(__file__).parent.glob("*.py") if path.stem != "run")
+    names = [each.name for each in iter_modules([str(Path(__file__).parent)]) if each.name != "run"]
     parser.add_argument("name", choices=names)
     parser.add_argument("--seconds", type=float, default=600.0, help="0 makes one attempt")
     parser.add_argument("--seed", type=int, default=0, help="of the first attempt; then it rises")
