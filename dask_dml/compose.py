@@ -29,6 +29,8 @@ from dask_dml.data.columns.encoders import NamedBlock
 from dask_dml.data.columns.stand_ins import StandIn, make_summariser
 from dask_dml.data.columns.summaries import sum_partitions
 from dask_dml.data.ingest.columns import float_type
+from dask_dml.data.ingest.files import CsvOptions
+from dask_dml.data.ingest.frames import get_csv_options
 from dask_dml.data.ingest.rows import (
     FrameEncoding,
     as_frame,
@@ -102,6 +104,14 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _needs_counts(self) -> bool:  # type: ignore[override]
         steps = (step for _, each in self._named_branches() for step in _steps(each))
         return any(getattr(step, "_needs_counts", False) for step in steps)
+
+    def _csv_options(self) -> CsvOptions:
+        own = super()._csv_options()
+        options = [own, *(get_csv_options(each) for _, each, _ in self.transformers_)]
+        return CsvOptions(
+            as_text=[name for each in options for name in each.as_text],
+            known_decimals={n: mark for each in options for n, mark in each.known_decimals.items()},
+        )
 
     def _named_branches(self) -> list[tuple[str, Any]]:
         return [

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from dask_dml.cli.common import (
     value_of,
 )
 from dask_dml.data.dataset import Dataset
-from dask_dml.data.ingest.frames import are_table_files, read_frame, write_frame
+from dask_dml.data.ingest.frames import are_table_files, open_for, read_frame, write_frame
 from dask_dml.data.ingest.writing import write_dataset
 from dask_dml.data.owners.dataset import OwnedDataset, require_target
 from dask_dml.data.selection import DatasetRows
@@ -90,14 +91,21 @@ def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
 
 
 def open_rows(
-    stores: tuple[str, ...], target: str | None, drop: Sequence[str] = (), missing: str = "drop"
+    stores: tuple[str, ...],
+    target: str | None,
+    drop: Sequence[str] = (),
+    missing: str = "drop",
+    fitted: Any = None,
 ) -> tuple[Any, Any]:
-    """Open files as features and a target, or stores as a dataset, which has its own target."""
+    """Open files as features and a target, or stores as a dataset, which has its own target.
+
+    Files are read as those of a ``fitted`` model were.
+    """
     if not are_table_files(stores):
         return open_stores(stores), None
     if target is None:
         raise click.UsageError(f"{stores[0]} is a table: name the column to predict with --target")
-    frame = read_frame(list(stores))
+    frame = open_for(fitted, list(stores)).frame
     require_columns(frame, "--target", [target])
     require_columns(frame, "--drop", drop)
     if missing == "drop":
@@ -392,7 +400,12 @@ def _parse_out(value: str) -> Path:
     help="File to write: .csv, .parquet or .npy, told by the suffix.",
 )
 @click.option("--proba", is_flag=True, help="Also the probability of each class.")
-@columns_option("--keep", "Column of files to write beside the predictions.")
+@columns_option("--keep", "Column of files to write beside the predictions, unchanged.")
+@click.option(
+    "--on-mismatch",
+    type=click.Choice(["warn", "raise"]),
+    help="What to do if files do not match the training data; by default what the model says.",
+)
 @cluster_options
 @overwrite_option
 @json_option
@@ -402,6 +415,7 @@ def predict_command(
     out: Path,
     proba: bool,
     keep: tuple[str, ...],
+    on_mismatch: str | None,
     overwrite: bool,
 ) -> None:
     """Predict the rows of a dataset or of files, in their order.
@@ -415,14 +429,21 @@ def predict_command(
         raise click.UsageError(
             f"--proba needs a classifier, {model} holds a {type(fitted).__name__}"
         )
+    if on_mismatch is not None:
+        names = [name for name in fitted.get_params() if name.endswith("on_mismatch")]
+        if not names:
+            raise click.UsageError(f"--on-mismatch needs a TableVectorizer, and {model} has none")
+        fitted.set_params(**dict.fromkeys(names, on_mismatch))
     if out.exists() and not overwrite:
         raise StoreExistsError(f"{out} exists: use --overwrite or choose another name")
     use_cluster()
     columns: dict[str, Any] = {}
     if are_table_files(stores):
-        rows = read_frame(list(stores))
+        rows, parts, read_verbatim = open_for(fitted, list(stores))
         require_columns(rows, "--keep", keep)
-        columns = {name: rows[name] for name in keep}
+        if keep:
+            read = dask.delayed(partial(read_verbatim, columns=[*dict.fromkeys(keep)]))
+            columns["kept"] = [read(dask.delayed(part, traverse=False)) for part in parts]
     else:
         rows = open_stores(stores)
         if rows.ids is not None:
@@ -440,7 +461,10 @@ def predict_command(
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Compute lazy columns and yield their blocks in order, with a few in memory at a time."""
-    parts = [np.ravel(values.to_delayed(optimize_graph=False)) for values in columns.values()]
+    parts = [
+        values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
+        for values in columns.values()
+    ]
     blocks = [dict(zip(columns, block, strict=True)) for block in zip(*parts, strict=True)]
     client = current_client()
     n_threads = n_cores() if client is None else sum(client.nthreads().values()) or 1
@@ -466,5 +490,5 @@ def evaluate_command(model: str, stores: tuple[str, ...], target: str | None) ->
     """
     fitted = load_model(model)
     use_cluster()
-    scored = score_rows(fitted, *open_rows(stores, target))
+    scored = score_rows(fitted, *open_rows(stores, target, fitted=fitted))
     print_result(measure(fitted, scored) | {"weighted": scored.sample_weight is not None})

@@ -42,8 +42,8 @@ from dask_dml.data.columns.summaries import TableSummary, summarise_frame, summa
 from dask_dml.data.columns.text import ISO
 from dask_dml.data.ingest.columns import are_named_rows, default_names
 from dask_dml.data.ingest.files import CsvOptions, find_files
-from dask_dml.data.ingest.frames import are_table_files, open_tables
-from dask_dml.data.ingest.notation import get_notations
+from dask_dml.data.ingest.frames import are_table_files, open_for, open_tables
+from dask_dml.data.ingest.notation import get_decimals, get_notations
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     FrameEncoding,
@@ -209,7 +209,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         """
         check_is_fitted(self)
         check_choice(self, "on_mismatch", "warn", "raise")
-        X = self._open_files(X) if are_table_files(X) else X
+        X = open_for(self, X).frame if are_table_files(X) else X
         table = _as_rows(X)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
             raise DataError(
@@ -221,17 +221,15 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             table, check = reconcile(table, notations, self._encoder, check)
         return encode_table(self._encoder, table, check, known_lengths(X))
 
-    def _open_files(self, source: Any) -> Any:
-        """Open files as a dask DataFrame, with the text of CSV files read as in training."""
+    def _csv_options(self) -> CsvOptions:
+        """Return the options with which CSV files are read as in training."""
         encoders = self._encoder.encoders
-        options = CsvOptions(
+        numbers = [each for each in encoders if isinstance(each, NumberEncoder)]
+        return CsvOptions(
             as_text=[each.column for each in encoders if _reads_text(each)],
-            known_decimals={
-                e.column: e.form.decimal for e in encoders if isinstance(e, NumberEncoder)
-            },
+            known_decimals=self._decimals | {each.column: each.form.decimal for each in numbers},
             warns=False,  # `transform` does, of the columns that it uses
         )
-        return open_tables(*find_files(source, None), options)
 
     def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
         """Return the names of the features, such as "amount" or "country=NL".
@@ -287,7 +285,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         with followed(self) as call:
             if are_table_files(X):
                 call.begin("reading the files")
-                X = open_tables(*find_files(X, None), CsvOptions(warns=False))
+                X = open_tables(*find_files(X, None), CsvOptions(warns=False)).frame
             X, summary = (X.frame, X.stand_in) if isinstance(X, FrameEncoding) else (X, None)
             table = _as_table(X)
             names, n_columns = column_names(table), len(table.columns)
@@ -308,6 +306,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         )
         choices = choose_encoders(summary, rules)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
+        self._decimals = get_decimals(X)  # also that of the target, which scores need
         self._set_choices(choices)
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
@@ -386,6 +385,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             "columns": [each.as_json() for each in self._choices],
             "pairs": [asdict(each) for each in self._encoder.pairs],
             "schema": {name: asdict(each) for name, each in self._schema.items()},
+            "decimals": self._decimals,
         }
         return Saved({}, attributes)
 
@@ -394,7 +394,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         attributes = saved.attributes
         pairs = [Pair.from_json(each) for each in attributes.get("pairs", ())]
         self._set_choices([Choice.from_json(each) for each in attributes["columns"]], pairs)
-        schema = attributes.get("schema", {})
+        schema, self._decimals = attributes.get("schema", {}), dict(attributes.get("decimals", {}))
         self._schema = {
             name: ColumnSchema(**schema.get(name, {})) for name in self._encoder.columns
         }

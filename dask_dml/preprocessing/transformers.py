@@ -32,7 +32,10 @@ from dask_dml.containers import in_container, like_rows, names_out
 from dask_dml.data.columns.encoders import NamedBlock
 from dask_dml.data.columns.stand_ins import StandIn, make_summariser
 from dask_dml.data.columns.summaries import COUNTED_LEVELS, TableSummary, sum_partitions
-from dask_dml.data.ingest.columns import as_pandas, check_numeric, float_type, level_name
+from dask_dml.data.ingest.columns import as_pandas, check_numeric, float_type, level_name, type_of
+from dask_dml.data.ingest.files import CsvOptions
+from dask_dml.data.ingest.frames import are_table_files, open_for
+from dask_dml.data.ingest.notation import get_decimals
 from dask_dml.data.ingest.rows import (
     EncodedRows,
     FrameEncoding,
@@ -102,6 +105,11 @@ def open_table(X: Any) -> Any:
     return FrameEncoding(X, unchanged, X.columns, dtype, np.nan, lengths, dataset=dataset)
 
 
+def _list_text_columns(frame: pd.DataFrame) -> list[str]:
+    others = (j for j, dtype in enumerate(frame.dtypes) if dtype.kind in "OU")
+    return [str(frame.columns[j]) for j in others if type_of(frame.iloc[:, j]) == "text"]
+
+
 def plain_text(frame: Any) -> Any:
     """Convert text of a DataFrame to Python strings, with NaN where scikit-learn refuses NA."""
     if not (hasattr(frame, "iloc") and frame.ndim == 2):
@@ -142,6 +150,9 @@ class LazyTransformer(SavedWhole, BaseEstimator):
     # Whether `fit` needs all distinct values of each column, and sums of the target by these.
     _needs_counts = False
     _needs_target = False
+    # Columns that were text in training, and decimal marks, by which later CSV files are read.
+    _text_columns: Sequence[str] = ()
+    _decimals: dict[str, str] | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -163,7 +174,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         -------
         self
         """
-        X = open_table(X)
+        X = self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
             self._fit_table(X, y)
@@ -175,7 +186,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
         """Learn the columns of X and transform them; see `fit` and `transform`."""
-        given, X = X, open_table(X)
+        given, X = X, self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
             return in_container(self._fit_transform_table(X, y), given, self)
@@ -206,7 +217,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             of the same library, with their index, unless the result has categories.
         """
         check_is_fitted(self)
-        given, X = X, open_table(X)
+        given, X = X, open_table(open_for(self, X).frame if are_table_files(X) else X)
         if isinstance(X, FrameEncoding):
             self._refuse(options)
             found = self._transform_table(X)
@@ -244,6 +255,18 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         if has_partitions(rows):
             return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
         return map_rows(restore, rows.rechunk({1: -1}), dtype, len(names))
+
+    def _open_training(self, X: Any) -> Any:
+        """Open the rows of a fit, and remember how their columns were written."""
+        X = open_table(X)
+        table = X.source if isinstance(X, FrameEncoding) else X
+        self._text_columns = _list_text_columns(table) if is_frame(table) else []
+        self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
+        return X
+
+    def _csv_options(self) -> CsvOptions:
+        """Return the options with which CSV files are read as in training."""
+        return CsvOptions(as_text=self._text_columns, known_decimals=self._decimals or {})
 
     def _inverse_type(self, X: Any) -> Any:
         """Return the type of the values that `inverse_transform` makes of lazy rows."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import math
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -64,9 +65,10 @@ def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
     """Convert the predictions of a block to a table.
 
     ``block`` has columns of shape (n,) by name and, under "proba", probabilities of shape (n, K),
-    whose columns get the names in ``labels``.
+    whose columns get the names in ``labels``. Under "kept" is a frame of columns that come first.
     """
-    columns = {name: values for name, values in block.items() if name != "proba"}
+    columns = {name: values.array for name, values in block.get("kept", {}).items()}
+    columns |= {name: np.asarray(block[name]) for name in block if name not in ("kept", "proba")}
     if "proba" in block:
         columns |= dict(zip(labels, block["proba"].T, strict=True))
     return pd.DataFrame(columns)
@@ -101,11 +103,14 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
-    first = to_table(next(frames), preserve_index=False)
-    with parquet.ParquetWriter(path, first.schema) as writer:
-        writer.write_table(first)
-        for frame in frames:
-            writer.write_table(to_table(frame, schema=first.schema, preserve_index=False))
+    first = next(frames)
+    # pandas cannot read all the names that it gives to Arrow's types, and needs none of them.
+    named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
+    metadata = to_table(first[named], preserve_index=False).schema.metadata
+    schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)
+    with parquet.ParquetWriter(path, schema) as writer:
+        for frame in chain([first], frames):
+            writer.write_table(to_table(frame, schema=schema, preserve_index=False))
 
 
 def _write_npy(path: Path, frames: Iterator[pd.DataFrame]) -> None:

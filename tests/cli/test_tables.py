@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import date
+from decimal import Decimal
+
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from sklearn.metrics import roc_auc_score
 from support.commands import call, call_json
@@ -92,3 +97,87 @@ def test_columns_that_are_not_there_are_bad_usage(files):
     assert "--target return: there is no such column; the columns are order_id" in failed.stderr
     failed = call("fit", train, *model, "--target", "amount", status=2)
     assert "use --estimator ridge" in failed.stderr
+
+
+@pytest.fixture(scope="module")
+def freight(tmp_path_factory):
+    """A model of a file with points between thousands, also in the target."""
+    folder = tmp_path_factory.mktemp("freight")
+    rows = [f"{km:_};{'ab'[km % 2]};{km:_}" for km in range(1_000, 2_000_000, 9_999)]
+    (folder / "past.csv").write_text("\n".join(["km;kind;cost", *rows]).replace("_", "."))
+    options = "--target", "cost", "--estimator", "ridge", "--alpha", 1e-6
+    call("fit", folder / "past.csv", *options, "--model", folder / "model")
+    return folder / "model"
+
+
+def test_later_files_are_read_like_those_of_the_fit(freight, tmp_path):
+    (path := tmp_path / "new.csv").write_text("km;kind;cost\n250.000;a;250.000\n950;b;950\n")
+    call("predict", freight, path, "--keep", "km", "--out", tmp_path / "p.csv")
+    scored = pd.read_csv(tmp_path / "p.csv", dtype={"km": str})
+    assert scored["km"].tolist() == ["250.000", "950"]
+    np.testing.assert_allclose(scored["prediction"], [250_000, 950], atol=1)
+    assert call_json("evaluate", freight, path, "--target", "cost")["r2"] > 0.999
+
+
+@pytest.mark.filterwarnings("default")
+def test_a_mismatch_is_one_warning_or_an_error_without_a_file(freight, tmp_path):
+    for number in range(3):
+        (tmp_path / f"{number}.csv").write_text("km;kind\n" + "5;NEW\n" * 2)
+    line = "predict", freight, tmp_path / "?.csv", "--out", tmp_path / "out.csv"
+    assert "'kind': only unseen" in call(*line, "--on-mismatch", "raise", status=1).stderr
+    assert not (tmp_path / "out.csv").exists()
+    assert call(*line).stderr.count("'kind': only unseen") == 1
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_kept_columns_of_csv_files_stay_as_they_are_written(freight, tmp_path, suffix):
+    kept = {
+        "position": ["1.1", "1.10", "1e3"],
+        "room": ["07", "7", "10"],
+        "big": ["9007199254740993", "", "123456789012345678901"],
+        "day": ["13/04/2024", "1/5/2024", "NA"],
+        "flag": ["true", "FALSE", "True"],
+        "note": [" a ", "null", 'b,"c"'],
+        "number": ["1", "0", "-30"],
+    }
+    (tmp_path / "in").mkdir()
+    for row in range(3):
+        pd.DataFrame(kept).assign(km=5, kind="a")[row : row + 1].to_csv(tmp_path / f"in/{row}.csv")
+    out = tmp_path / f"out.{suffix}"
+    call("predict", freight, tmp_path / "in", *(f"--keep={name}" for name in kept), "--out", out)
+    if suffix == "csv":
+        scored = pd.read_csv(out, dtype=str, na_filter=False)
+    else:
+        scored = pd.read_parquet(out).fillna({"big": ""})
+        kept["number"] = [1, 0, -30]
+    assert scored[[*kept]].to_dict("list") == kept
+
+
+def test_kept_columns_of_parquet_files_keep_their_types_and_values(freight, tmp_path):
+    kept = pa.table(
+        {
+            "big": pa.array([None, 2**53 + 1, 2**64 - 1], pa.uint64()),
+            "price": pa.array([None, Decimal("1.10"), Decimal("7.00")], pa.decimal128(20, 2)),
+            "day": [None, date(2024, 4, 13), date(9999, 12, 31)],
+            "at": pa.array([None, 1, 10**18 + 1], pa.timestamp("ns", "Europe/Rome")),
+            "key": [None, b"\xff", b"a"],
+            "tags": [None, [1, 2], []],
+            "code": [None, "007", "NA"],
+            "flag": [None, True, False],
+        }
+    )
+    table = kept.append_column("km", [[1, 2, 3]])
+    table = table.append_column("kind", pa.array(["a", "b", "a"]).dictionary_encode())
+    (tmp_path / "in").mkdir()
+    pq.write_table(table[:1], tmp_path / "in/0.parquet")
+    pq.write_table(table[1:], tmp_path / "in/1.parquet")
+    line = "predict", freight, tmp_path / "in", *(f"--keep={name}" for name in table.column_names)
+    call(*line, "--out", tmp_path / "out.parquet")
+    scored = pq.read_table(tmp_path / "out.parquet")
+    assert scored.select(kept.column_names).cast(kept.schema).equals(kept)
+    assert scored.schema.types[:6] == kept.schema.types[:6]
+    assert pd.read_parquet(tmp_path / "out.parquet")["big"][1] == 2**53 + 1
+    call(*line, "--out", tmp_path / "out.csv")
+    row = pd.read_csv(tmp_path / "out.csv", dtype=str).iloc[1]
+    expected = ["9007199254740993", "1.10", "2024-04-13", "007", "b"]
+    assert row[["big", "price", "day", "code", "kind"]].tolist() == expected

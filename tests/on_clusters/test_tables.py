@@ -49,6 +49,18 @@ def test_one_warning_counts_what_all_workers_cannot_read(client):
     assert warning.filename == __file__
 
 
+def test_a_column_is_empty_only_if_it_is_on_all_workers(client):
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(N, 2)), columns=["x", "z"])
+    fitted = TableVectorizer().fit(table)
+    late = dd.from_pandas(table.assign(x=np.nan, z=table["z"].where(table.index < 9)), 6)
+    with pytest.warns(UserWarning, match="'x': empty in all 900 rows") as caught:
+        fitted.transform(late).compute()
+    (warning,) = caught
+    assert "'z'" not in str(warning.message)
+    with pytest.raises(ValueError, match="'x': empty in all 900 rows"):
+        fitted.set_params(on_mismatch="raise").transform(late)
+
+
 def make_columns():
     numbers = make_pipeline(SimpleImputer(), StandardScaler())
     return make_column_transformer((OneHotEncoder(), ["c"]), (numbers, ["x"]))

@@ -276,7 +276,7 @@ def reconcile(
     corrected, misread = {}, {}
     for each in encoder.encoders:
         name, notation = each.column, notations.get(each.column, Notation())
-        if notation == Notation():
+        if notation == Notation() or name not in table.columns:
             continue
         dtype = table[name].dtype
         if isinstance(each, TimeEncoder) and notation.has_offset:

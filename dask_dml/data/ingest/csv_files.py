@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from dask_dml.data.columns.text import FALSE, TRUE, TextSummary, summarise_text
 from dask_dml.data.ingest.files import (
     COMPRESSIONS,
+    VERBATIM,
     ColumnType,
     CsvOptions,
     File,
@@ -193,7 +194,7 @@ def scan_file(
     """Read a whole file: divide it into parts of whole rows, and summarise the text of columns."""
     whole = read_head(file, options)
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
-    as_text = {name: ColumnType(str, frozenset()) for name in summaries}
+    as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
     is_ascii, may_be_older = True, options.encoding is None and whole.encoding == "utf-8"
     with file.open("infer") as stream:

@@ -288,6 +288,15 @@ class ColumnType:
         return kind if kind in "biufM" else "O"
 
 
+# Text as it is written, with the white space around it. Only an empty cell is missing.
+VERBATIM = ColumnType("str", frozenset())
+
+
+def keep_verbatim(chosen: ColumnType) -> ColumnType:
+    """Return the type of a column that is only passed through: text, unless integers equal it."""
+    return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
+
+
 def choose_types(
     columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
 ) -> tuple[dict[str, ColumnType], dict[str, str]]:
@@ -374,6 +383,7 @@ def _choose_type(
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in known)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
+    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)  # such as 07
     dtype = "float64" if n_digits <= _FLOAT_DIGITS else "Int64"
     return ColumnType(dtype if has_missing else "int64", marks, form, is_plain=is_plain)
 
@@ -432,6 +442,9 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
     """Convert an Arrow column to its type in pandas; ``label`` names it in errors."""
     pa, compute = arrow(), arrow("compute")
     dtype = pd.api.types.pandas_dtype(wanted.dtype)
+    if wanted == VERBATIM:
+        column = compute.if_else(compute.equal(column, ""), None, column)
+        return cast("pd.Series[Any]", column.to_pandas().astype("str"))
     if column.type == pa.string():
         text = compute.utf8_trim_whitespace(column)
         text = compute.if_else(compute.is_in(text, pa.array(sorted(wanted.marks))), None, text)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import reduce
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial, reduce
 from itertools import pairwise
 from operator import add
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import fsspec
 import numpy as np
@@ -33,6 +33,7 @@ from dask_dml.data.ingest.files import (
     describe_files,
     find_files,
     hide_missing,
+    keep_verbatim,
     plain_suffix,
     shorten_list,
 )
@@ -46,6 +47,17 @@ _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight
 _PART_BYTES = 64 * 2**20
 # Some row groups of a Parquet file, and the number of the first row.
 _ParquetPart: TypeAlias = tuple[File, list[int], int]
+
+
+class OpenedTable(NamedTuple):
+    """Files as a dask DataFrame, and a way to pass some of their columns through unchanged.
+
+    ``read_verbatim(part, columns)`` reads one of the ``parts``, which are those of the partitions.
+    """
+
+    frame: Any
+    parts: Sequence[Any]
+    read_verbatim: Callable[..., pd.DataFrame]
 
 
 def are_table_files(source: Any) -> bool:
@@ -115,11 +127,29 @@ def read_frame(
     """
     kind, files = find_files(source, None, storage_options)
     options = CsvOptions(sep, decimal, thousands, encoding, na_values)
-    return open_tables(kind, files, options, dtype)
+    return open_tables(kind, files, options, dtype).frame
 
 
-def open_tables(kind: Format, files: Sequence[File], options: CsvOptions, dtype: Any = None) -> Any:
-    """Open CSV or Parquet files as a dask DataFrame; `read_frame` explains the arguments."""
+def open_for(model: Any, source: Any) -> OpenedTable:
+    """Open files for a fitted model, so that their text means what it meant in training."""
+    return open_tables(*find_files(source, None), get_csv_options(model))
+
+
+def get_csv_options(model: Any) -> CsvOptions:
+    """Return what the first step of a fitted model remembers of the text in its columns."""
+    if hasattr(model, "best_estimator_"):
+        return get_csv_options(model.best_estimator_)
+    if hasattr(model, "steps"):
+        steps = (step for _, step in model.steps if step not in (None, "passthrough"))
+        return get_csv_options(next(steps, None))
+    options: CsvOptions = model._csv_options() if hasattr(model, "_csv_options") else CsvOptions()
+    return options
+
+
+def open_tables(
+    kind: Format, files: Sequence[File], options: CsvOptions, dtype: Any = None
+) -> OpenedTable:
+    """Open CSV or Parquet files; `read_frame` explains the arguments."""
     if kind == "svmlight":
         raise IngestError(f"{files[0].url} has no named columns: give svmlight files to ingest")
     if kind == "csv":
@@ -129,8 +159,8 @@ def open_tables(kind: Format, files: Sequence[File], options: CsvOptions, dtype:
             "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
             f"{kind}"
         )
-    frame = _open_parquet(files)
-    return frame if dtype is None else frame.astype(dtype)
+    opened = _open_parquet(files)
+    return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
 
 
 def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list[str]:
@@ -154,7 +184,7 @@ def _summarise_folder(file: File, name: str, missing: frozenset[str]) -> TextSum
     return summarise_text(hide_missing(arrow().array([file.folders[name]]), missing))
 
 
-def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> Any:
+def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedTable:
     import dask.dataframe as dd
 
     heads = [csv_files.read_head(file, options) for file in files]
@@ -191,7 +221,8 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> Any:
         for name, wanted in given.items()
         if types[name] is text and wanted not in (str, "str", object, "object")
     }
-    return frame.astype(others) if others else frame
+    verbatim = partial(read, types={name: keep_verbatim(types[name]) for name in names}, attrs={})
+    return OpenedTable(frame.astype(others) if others else frame, parts, verbatim)
 
 
 def _scan_csv(
@@ -238,7 +269,7 @@ class _ParquetSchema:
         return [name for name in self.types.names if name != self.index]
 
 
-def _open_parquet(files: Sequence[File]) -> Any:
+def _open_parquet(files: Sequence[File]) -> OpenedTable:
     import dask.dataframe as dd
 
     pa, scan = arrow(), delayed(_scan_parquet, pure=False)
@@ -262,10 +293,15 @@ def _open_parquet(files: Sequence[File]) -> Any:
     }
     of_folders, _ = choose_types(in_folders, options, are_commas_separators=False)
     parts = [part for found, _ in scans for part in found]
+    verbatim = partial(_read_parquet_verbatim, schema=schema, of_folders=of_folders)
+    is_decimal = arrow("types").is_decimal
+    fields = [each.with_type(pa.float64()) if is_decimal(each.type) else each for each in types]
+    schema = replace(schema, types=pa.schema(fields))
     meta = clear_known_categories(_read_parquet(parts[0], names, schema, of_folders)[:0])
-    return dd.from_map(
+    frame = dd.from_map(
         _read_parquet, parts, columns=names, schema=schema, of_folders=of_folders, meta=meta
     )
+    return OpenedTable(frame, parts, verbatim)
 
 
 def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
@@ -322,7 +358,7 @@ def _read_parquet(
             dtypes[field.name] = str(dtype).replace("int", "Int").replace("uI", "UI")
         elif field.name in schema.with_gaps and types.is_boolean(dtype):
             dtypes[field.name] = "boolean"
-        fields.append(field.with_type(pa.float64() if types.is_decimal(dtype) else dtype))
+        fields.append(field.with_type(dtype))
     plain = table.select(names).cast(pa.schema(fields))
     frame: pd.DataFrame = plain.to_pandas(integer_object_nulls=True).astype(dtypes)
     for name in of_folders.keys() & columns:
@@ -336,6 +372,25 @@ def _read_parquet(
         frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
     frame.attrs.update(schema.attrs)
     return frame[list(columns)]
+
+
+def _read_parquet_verbatim(
+    part: _ParquetPart,
+    columns: Sequence[str],
+    schema: _ParquetSchema,
+    of_folders: Mapping[str, ColumnType],
+) -> pd.DataFrame:
+    """Read columns with types that hold their values exactly, and are the same in all parts."""
+    kept = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
+    frame = _read_parquet(part, columns, schema, kept)
+    for name in {*columns} - kept.keys():
+        if isinstance(frame[name].dtype, pd.CategoricalDtype):
+            frame[name] = frame[name].astype(
+                pd.ArrowDtype(schema.types.field(name).type.value_type)
+            )
+        elif frame[name].dtype == object:  # such as decimals, dates and bytes
+            frame[name] = frame[name].astype(pd.ArrowDtype(schema.types.field(name).type))
+    return frame
 
 
 def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:

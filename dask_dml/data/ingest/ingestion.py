@@ -185,7 +185,7 @@ def ingest(
             return _ingest_svmlight(files, store, columns, dtype, place)
         levels = [name for name in (target, ids, *one_hot, *categorical) if name]
         options = CsvOptions(sep, decimal, thousands, encoding, na_values, levels, drop)
-        frame = open_tables(found, files, options)
+        frame = open_tables(found, files, options).frame
         label = describe_files(files)
     elif format is not None:
         raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")

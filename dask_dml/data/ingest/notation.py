@@ -42,7 +42,7 @@ def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
 
 
 def get_notations(table: Any) -> dict[str, Notation]:
-    """Return the notation of those columns of a pandas or dask DataFrame that have one."""
+    """Return the notation of the columns that a frame was read with, dropped ones included."""
     frames = [table]
     if is_dask_frame(table):  # a merge drops the attributes, but its inputs still have them
         frames = [table._meta]
@@ -54,8 +54,9 @@ def get_notations(table: Any) -> dict[str, Notation]:
     for text in filter(None, recorded):
         for name, fields in json.loads(text).items():
             notations.setdefault(name, set()).add(Notation(**fields))
-    return {
-        name: own.pop()
-        for name, own in notations.items()
-        if len(own) == 1 and name in table.columns
-    }
+    return {name: own.pop() for name, own in notations.items() if len(own) == 1}
+
+
+def get_decimals(table: Any) -> dict[str, str]:
+    """Return the decimal marks among the notations of a frame."""
+    return {name: each.decimal for name, each in get_notations(table).items() if each.decimal}

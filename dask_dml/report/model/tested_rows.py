@@ -33,6 +33,7 @@ from dask_dml.data.ingest.columns import (
     read_floats,
     read_times,
 )
+from dask_dml.data.ingest.frames import are_table_files, open_for
 from dask_dml.data.ingest.rows import (
     align_row_chunks,
     delayed_chunks,
@@ -145,6 +146,8 @@ def _without_place(step: Any) -> Any:
     for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
         if name in vars(found):
             setattr(found, name, value)
+    if "_schema" in vars(found):  # a partition, or a sample with one value, is no whole batch
+        found._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in found._schema.items()}
     if "runtime" in vars(found):
         found.runtime = Runtime(client="local")
     return found
@@ -191,7 +194,7 @@ _Outcome = tuple[_Part | None, NDArray[Any]]
 
 def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> TestedRows:
     """Apply a model to test rows, reading them once; see `dask_dml.write_report`."""
-    X, y = open_with_target(X, y)
+    X, y = open_with_target(open_for(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
     if hasattr(opened.dataset, "owners"):  # only scores may leave their owners
         return TestedRows(score_rows(model, opened.dataset, y, sample_weight))

@@ -9,11 +9,15 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError
+from dask_dml.linear_model import Ridge
 from dask_dml.persistence import Saved, saved_form
-from dask_dml.preprocessing import TableVectorizer
+from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
+from dask_dml.report.model.tested_rows import try_model
 
 N = 60
 
@@ -192,8 +196,24 @@ def test_the_schema_is_saved_and_models_without_one_still_load(tmp_path, plans):
     with pytest.raises(DataError, match="'age': empty"):
         dml.load_model(tmp_path / "new").transform(plans.assign(age=None))
     arrays, attributes = saved_form(fitted)
-    del attributes["schema"], attributes["parameters"]["on_mismatch"]
+    del attributes["schema"], attributes["decimals"], attributes["parameters"]["on_mismatch"]
     dml.save(Saved(arrays, attributes), tmp_path / "old")
     np.testing.assert_array_equal(
         features(dml.load_model(tmp_path / "old"), plans), features(fitted, plans)
     )
+
+
+def test_other_transformers_read_files_by_their_training_schema_too(tmp_path, trips, tonight):
+    trips["zip"], tonight["zip"] = ["01067", "10115"] * (N // 2), "10115"
+    branches = (StandardScaler(), ["km"]), (OneHotEncoder(), ["zip"]), (TableVectorizer(), ["day"])
+    fitted = make_column_transformer(*branches).fit(german(trips, tmp_path / "past.csv"))
+    dml.save(fitted, tmp_path / "model")
+    result = features(dml.load_model(tmp_path / "model"), german(tonight, tmp_path / "new.csv"))
+    np.testing.assert_allclose(result, features(fitted, tonight))
+
+
+def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(tmp_path, plans):
+    model = make_pipeline(TableVectorizer(on_mismatch="raise"), Ridge()).fit(plans, plans["age"])
+    plans.assign(y=plans["age"]).to_csv(tmp_path / "0.csv")
+    plans.assign(y=plans["age"], plan=None).to_csv(tmp_path / "1.csv")
+    assert len(try_model(model, tmp_path, "y").scored.y) == 2 * N
