@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ import dask
 import numpy as np
 import pandas as pd
 from sklearn.base import is_classifier
-from sklearn.pipeline import make_pipeline
+from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml import ensemble, linear_model, open_dataset
 from dask_dml.cli.common import (
@@ -33,6 +34,7 @@ from dask_dml.cli.common import (
 )
 from dask_dml.data.dataset import Dataset
 from dask_dml.data.ingest.frames import are_table_files, open_for, read_frame, write_frame
+from dask_dml.data.ingest.rows import EncodedRows, is_dask_frame
 from dask_dml.data.ingest.writing import write_dataset
 from dask_dml.data.owners.dataset import OwnedDataset, require_target
 from dask_dml.data.selection import DatasetRows
@@ -448,6 +450,9 @@ def predict_command(
         rows = open_stores(stores)
         if rows.ids is not None:
             columns["id"] = rows.ids
+    if isinstance(fitted, Pipeline) and len(fitted) > 1:  # so that rows are checked once
+        rows, fitted = fitted[:-1].transform(rows), fitted[-1]
+    rows = _read_once(rows)
     columns["prediction"] = fitted.predict(rows)
     if proba:
         columns["proba"] = fitted.predict_proba(rows)
@@ -457,6 +462,17 @@ def predict_command(
     labels = [f"proba_{label}" for label in fitted.classes_] if proba else []
     n_rows = write_frames(out, (prediction_frame(block, labels) for block in _compute(columns)))
     print_result({"predictions": str(out), "n_rows": n_rows})
+
+
+def _read_once(rows: Any) -> Any:
+    """Plan now how the used columns are read, so that predictions and probabilities share it."""
+    if isinstance(rows, EncodedRows):
+        return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
+    if not is_dask_frame(rows):
+        return rows
+    import dask.dataframe as dd
+
+    return dd.from_delayed(rows.to_delayed(), rows._meta, verify_meta=False)
 
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:

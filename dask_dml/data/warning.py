@@ -73,14 +73,16 @@ class PartitionFindings:
     worker, a copy tells the original, so findings are plain values.
     """
 
-    def __init__(self, n_partitions: int, judge: Judge) -> None:
-        self._call, self._findings = uuid4().hex, _Findings(n_partitions, judge)
+    def __init__(self, judge: Judge) -> None:
+        self._call, self._findings = uuid4().hex, _Findings(judge)
         _open[self._call] = self
         weakref.finalize(self, self._findings.warn)
 
-    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
+    def add(
+        self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
+    ) -> None:
         """Add what was found in the rows of a partition, which is counted once."""
-        self._findings.add(partition, n_rows, findings)
+        self._findings.add(partition, n_partitions, n_rows, findings)
 
     def __reduce__(self) -> Any:
         _listen()
@@ -98,24 +100,31 @@ _listening: weakref.WeakSet[Any] = weakref.WeakSet()
 class _Findings:
     """The content of `PartitionFindings`, and the place of the call that it belongs to."""
 
-    def __init__(self, n_partitions: int, judge: Judge) -> None:
+    def __init__(self, judge: Judge) -> None:
         self._caller, self._told = _find_caller(), _told.get()
-        self._n_partitions, self.judge = n_partitions, judge
-        self._parts: dict[int, tuple[int, Mapping[str, Any]]] = {}
+        self.judge = judge
+        # By the number of partitions, which may differ from one computation to the next.
+        self._parts: dict[int, dict[int, tuple[int, Mapping[str, Any]]]] = {}
         self._is_open, self._lock = True, threading.Lock()
 
-    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
+    def add(
+        self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
+    ) -> None:
         with self._lock:
-            self._parts[partition] = n_rows, findings
-            is_complete = len(self._parts) == self._n_partitions
+            parts = self._parts.pop(n_partitions, {})
+            parts[partition] = n_rows, findings
+            self._parts[n_partitions] = parts  # the latest comes last
+            is_complete = len(parts) == n_partitions
         if is_complete:
             self.warn()
 
     def warn(self) -> None:
         with self._lock:
-            is_open, self._is_open = self._is_open, False
-        if is_open and self._parts:
-            _warn_of_columns(self.judge([*self._parts.values()]), "", self._caller, self._told)
+            if not (self._is_open and self._parts):
+                return
+            facts = self.judge([*self._parts.popitem()[1].values()])
+            self._is_open = not facts  # `head` may have seen only the first partition
+        _warn_of_columns(facts, "", self._caller, self._told)
 
 
 class _Copy:
@@ -124,11 +133,13 @@ class _Copy:
     def __init__(self, call: str, judge: Judge) -> None:
         self._call, self._judge = call, judge
 
-    def add(self, partition: int, n_rows: int, findings: Mapping[str, Any]) -> None:
+    def add(
+        self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
+    ) -> None:
         if (worker := _find_worker()) is None:
             warn_of_columns(self._judge([(n_rows, findings)]))
         else:
-            worker.log_event(_TOPIC, (self._call, partition, n_rows, findings))
+            worker.log_event(_TOPIC, (self._call, partition, n_partitions, n_rows, findings))
 
 
 def _reopen(call: str, judge: Judge) -> PartitionFindings | _Copy:

@@ -46,7 +46,7 @@ from dask_dml.errors import DataError
 _UNLIKELY, _RAREST = 1e-3, 0.25
 # Distinct values of a column that one partition reports.
 _MOST_VALUES = 1_000
-# Attribute of a partition with its number.
+# Attribute of a partition with its number, and the number of partitions.
 _NUMBER = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 
@@ -318,6 +318,8 @@ def encode_table(
         if findings or check.misread:
             warn_of_columns(check.judge([(len(rows), findings)]))
         return rows
+    from dask_dml.data.ingest.partitions import map_with_position
+
     encoder.check_columns(table.columns)
     table = table[[name for name in table.columns if str(name) in encoder.columns]]
     encode = partial(_encode_partition, encoder)
@@ -325,9 +327,9 @@ def encode_table(
         inspect = delayed(partial(_inspect_partition, encoder, check), pure=False)
         warn_of_columns(check.judge(run([*map(inspect, table.to_delayed())], is_local=False)))
     elif check is not None:
-        collected = PartitionFindings(table.npartitions, check.judge)
+        collected = PartitionFindings(check.judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
-        table = table.map_partitions(_number_partition, meta=table._meta, enforce_metadata=False)
+        table = map_with_position(_number_partition, table)
     if isinstance(encoder, FrameEncoder):
         return map_partitions(encode, table, lengths)
     nbytes = np.dtype(encoder.dtype).itemsize * encoder.n_numbers + 4 * len(encoder.sizes)
@@ -339,9 +341,9 @@ def encode_table(
     )
 
 
-def _number_partition(part: pd.DataFrame, partition_info: Any = None) -> pd.DataFrame:
+def _number_partition(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
     part = part.copy(deep=False)
-    part.attrs[_NUMBER] = partition_info["number"]
+    part.attrs[_NUMBER] = number, n_partitions
     return part
 
 
@@ -360,10 +362,10 @@ def _encode_partition(
     collected: PartitionFindings | None = None,
 ) -> Any:
     release_unused_memory()
-    number, findings = part.attrs.get(_NUMBER), dict[str, Any]()
-    if check is None or collected is None or number is None:
+    position, findings = part.attrs.get(_NUMBER), dict[str, Any]()
+    if check is None or collected is None or position is None:
         rows = encoder.encode(part, None)
     else:
         rows = encoder.encode(part, partial(check.inspect, findings))
-        collected.add(number, len(part), findings)
+        collected.add(position[0], position[1], len(part), findings)
     return rows.plain if isinstance(rows, NamedBlock) else rows

@@ -11,17 +11,17 @@ dask.dataframe, which is slow, and so other modules import it late.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import dask.dataframe as dd
 import numpy as np
 from dask.dataframe.dask_expr._collection import new_collection
-from dask.dataframe.dask_expr._expr import Elemwise, Expr, are_co_aligned
+from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, are_co_aligned
 from dask.dataframe.dask_expr._repartition import Repartition
 from dask.dataframe.dask_expr._shuffle import ShuffleBase
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
-from dask.task_spec import DataNode
+from dask.task_spec import DataNode, Task, TaskRef
 from dask.utils import get_default_shuffle_method
 
 # Readers whose files the optimiser neither fuses nor skips; it still selects their columns. Classes
@@ -135,3 +135,24 @@ def per_partition(values: Sequence[Any]) -> Any:
     Unlike a second frame, it leaves the result aligned with what is derived from it.
     """
     return _PerPartition(list(values))
+
+
+class _WithPosition(Blockwise):
+    _parameters = ["frame", "function"]  # noqa: RUF012 - as in Dask
+
+    @property
+    def _meta(self) -> Any:
+        return self.frame._meta
+
+    def _task(self, name: Any, index: int) -> Any:
+        part = TaskRef((self.frame._name, index))
+        return Task(name, self.function, part, index, self.frame.npartitions)
+
+
+def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> Any:
+    """Apply ``function(partition, number, n_partitions)``, which keeps columns and rows.
+
+    The numbers are those of the computation that Dask finally plans, so the frame need not be
+    settled, and the result stays aligned with it.
+    """
+    return new_collection(_WithPosition(frame.expr, function))

@@ -217,3 +217,13 @@ def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(t
     plans.assign(y=plans["age"]).to_csv(tmp_path / "0.csv")
     plans.assign(y=plans["age"], plan=None).to_csv(tmp_path / "1.csv")
     assert len(try_model(model, tmp_path, "y").scored.y) == 2 * N
+
+
+def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(plans[["plan"]], plans["age"])
+    dd.from_pandas(plans.assign(plan="new"), 6).to_parquet(tmp_path)
+    frame = dd.read_parquet(tmp_path)
+    predictions = model.predict(frame)
+    assert predictions.optimize().npartitions < frame.npartitions
+    with pytest.warns(UserWarning, match="'plan': only unseen categories.* in 60 rows"):
+        predictions.compute()
