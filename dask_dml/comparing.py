@@ -112,7 +112,6 @@ def _compare(
 ) -> pd.DataFrame:
     main = "log_loss" if is_of_classes else "rmse"
     rows = open_rows(X, y)
-    rows.refuse_pinned("compare_models")
     first = next(iter(models.values()))
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])

@@ -55,7 +55,9 @@ def keep_rows(X: Any, *beside: Any) -> Iterator[list[Any]]:
     The workers of the current cluster keep them, or else this process: in memory if they fit, and
     otherwise in temporary files.
     """
-    dataset = open_rows(X).dataset
+    rows = open_rows(X)
+    rows.refuse_pinned("splitting into folds")
+    dataset = rows.dataset
     with ExitStack() as files:
         if dataset is None:
             yield _keep([X, *beside], files)

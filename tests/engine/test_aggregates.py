@@ -16,6 +16,7 @@ from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, RidgeCV
+from dask_dml.model_selection import GridSearchCV
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
@@ -69,6 +70,7 @@ ROUTES = {
     "evaluate": lambda rows: metrics.evaluate(LogisticRegression().fit(X, Y), rows),
     "silhouette": lambda rows: metrics.silhouette_score(rows, Y),
     "compare": lambda rows: dml.compare_models({"a": LogisticRegression()}, rows),
+    "search": lambda rows: GridSearchCV(LogisticRegression(), {"C": [1.0]}).fit(rows, rows.y),
     "pipeline": lambda rows: StandardScaler().fit(PCA().fit_transform(rows)),
     "validation": lambda rows: HistGradientBoostingClassifier(early_stopping=True).fit(
         X, Y, X_val=rows
