@@ -63,14 +63,15 @@ def names_out(transformer: Any) -> pd.Index[Any]:
 def in_container(found: Any, X: Any, transformer: Any) -> Any:
     """Return transformed rows as `set_output` asks, or else as a frame if X is one.
 
-    Categories and sparse rows become a frame only if `set_output` asks for it.
+    Categories and sparse rows become a frame only if `set_output` asks for it, and so do the
+    features of documents, whose X is None.
     """
     if is_dask_frame(found):
         return found
     is_sparse = isinstance(found, CategoricalBlock) or issparse(getattr(found, "_meta", found))
     is_sparse |= getattr(transformer, "sparse_output", False) is True
     asked = _get_output_config("transform", transformer)["dense"]
-    if isinstance(found, EncodedRows):
+    if isinstance(found, EncodedRows) and X is not None:
         found.encoding = replace(found.encoding, is_of_frame=is_of_frame(X) or asked != "default")
     if asked != "default":
         return _put(found, X, asked, transformer.get_feature_names_out())

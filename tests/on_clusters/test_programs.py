@@ -23,4 +23,5 @@ from fuzzing.programs import Program
     ids=lambda choices: choices["model"],
 )
 def test_a_program_agrees_with_pandas_and_scikit_learn(client, choices, tmp_path):
-    Program(np.random.default_rng(1), tmp_path).run(source="Parquet", fit="plain", **choices)
+    program = Program(np.random.default_rng(1), tmp_path)
+    program.run(source="Parquet", split="at random", fit="plain", **choices)

@@ -34,6 +34,8 @@ _READERS: dict[Any, Any] = {
     )
     for reader in (ReadParquetFSSpec, ReadParquetPyarrowFS)
 }
+# Dask cannot pickle the state of this one by value.
+SettledReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
 
 
 def settle(*frames: Any) -> list[Any]:
