@@ -89,8 +89,13 @@ def _of_best_estimator(name: str) -> Any:
             return inherited(self, X)
         return getattr(ParallelPostFit(best), name)(X)
 
-    # scikit-learn's descriptor raises the AttributeError that says why a method is missing.
-    return available_if(lambda self: getattr(super(_Search, self), name))(method)
+    def is_available(self: _Search) -> bool:
+        try:
+            return bool(getattr(super(_Search, self), name))
+        except AttributeError as error:  # its cause says why, such as refit=False
+            raise error.__cause__ or error from None
+
+    return available_if(is_available)(method)
 
 
 class _Search:

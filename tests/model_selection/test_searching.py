@@ -260,3 +260,9 @@ def test_splits_may_be_masks(rows):
     settings = {"param_grid": {"alpha": [0.1, 1e3]}, "cv": [(is_early, ~is_early)]}
     found = GridSearchCV(Ridge(), **settings).fit(*rows)
     assert_same_results(found, theirs.GridSearchCV(sk.Ridge(), **settings).fit(*rows))
+
+
+def test_a_search_without_refit_says_why_it_cannot_predict():
+    with pytest.raises(AttributeError) as raised:
+        _ = GridSearchCV(Ridge(), {}, refit=False).predict
+    assert "refit=False" in str(raised.value.__cause__)
