@@ -360,7 +360,7 @@ class _PartitionSplit:
             )
         generator, (low, high) = np.random.default_rng((self.seed, start)), self.edges
         if self.rule == "position":
-            values = start + np.arange(len(part))
+            values: Any = start + np.arange(len(part))
             is_taken = (low <= values) & (values < high) if is_test else values < low
         elif self.place is not None:
             values = self.place(beside[-1])

@@ -16,7 +16,7 @@ from typing import Any
 
 import dask.dataframe as dd
 import numpy as np
-from dask.dataframe.dask_expr._collection import new_collection
+from dask._collections import new_collection
 from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, are_co_aligned
 from dask.dataframe.dask_expr._repartition import Repartition
 from dask.dataframe.dask_expr._shuffle import ShuffleBase

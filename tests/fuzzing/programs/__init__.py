@@ -25,7 +25,7 @@ import dask_dml as dml
 
 from . import catalogue
 from .catalogue import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together
-from .tables import NUMBERS, OPERATIONS, SOURCES, choose, make_table
+from .tables import NUMBERS, OPERATIONS, SOURCES, choose, choose_operations, make_table
 
 SPLITS = {
     "at random": {},
@@ -84,9 +84,8 @@ class Program:
         table = make_table(self.random)
         (self.folder / "table").mkdir()
         frame = SOURCES[self.pick("source", SOURCES)](table, self.random, self.folder / "table")
-        names = self.random.permutation([*OPERATIONS])[: self.random.integers(4)]
-        for name in self.fixed.get("operations", names):
-            self.steps.append(str(name))
+        for name in self.fixed.get("operations", choose_operations(self.random)):
+            self.steps.append(name)
             frame, table = OPERATIONS[name](frame), OPERATIONS[name](table)
         self.frame, self.table = frame, table.set_index("id", drop=False)
 
