@@ -48,7 +48,7 @@ def compare_models(
         if the models are to predict what comes later. Folds of a number are neighbouring rows, with
         equal shares of the classes, as in scikit-learn.
     groups : array-like of shape (n,) or str, optional
-        Group of each row, such as a patient, or its column in X, for splitters like ``GroupKFold``.
+        Group labels, such as patient ids, or the name of their column in X; see ``GroupKFold``.
         If `cv` is a number, the folds keep the rows of each group together.
 
     Returns

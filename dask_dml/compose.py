@@ -48,7 +48,7 @@ from dask_dml.stages import followed
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 
-# The most rows and values from which the density of sparse features is estimated.
+# Limits on the size of the sample from which the density of sparse features is estimated.
 _SAMPLE_ROWS, _SAMPLE_VALUES = 1000, 2**18
 
 
@@ -59,8 +59,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     DataFrames, files and datasets, the transformers have to be those of this package, alone or in
     pipelines. Only columns that are used are read. Scalers, encoders, imputers, text vectorizers
     and `TableVectorizer` learn in one shared pass; models such as `PCA` make passes of their own,
-    and so do later steps of a pipeline that cannot learn from the summary of the first. The
-    density that ``sparse_threshold`` refers to is that of up to 1,000 random rows.
+    and so do later pipeline steps that cannot be fitted from the first step's summary. The density
+    for ``sparse_threshold`` is estimated from up to 1,000 random rows.
 
     If a transformer makes categories, such as `dask_dml.preprocessing.OneHotEncoder`, and none
     makes a sparse matrix, the result has numbers and codes. Numbers then come before categories,
@@ -168,7 +168,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             columns, known = names[indices[name]], None
             if isinstance(table.stand_in, StandIn) and not fitted:
                 known = table.stand_in.iloc[:, indices[name]]
-                known.targets = {}  # their groups of rows were made of other columns
+                known.targets = {}  # their folds were assigned from a different set of columns
             # Dask would read the source once for each branch if it saw these selections.
             own = map_partitions(partial(_take, columns), frame, table.lengths)
             dtype = float_type(own.dtypes)
@@ -240,7 +240,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return frame[[name for name in frame.columns if name in used]]
 
     def _choose_sparsity(self, Xs: Sequence[Any]) -> None:
-        """Apply ``sparse_threshold`` as scikit-learn does, to which one-hot features are sparse."""
+        """Apply ``sparse_threshold`` as scikit-learn does, counting one-hot features as sparse."""
         self.sparse_output_ = False
         if any(map(issparse, Xs)):
             density = sum(map(_values_per_row, Xs)) / sum(X.shape[1] for X in Xs)
@@ -285,7 +285,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
 
 class _Branch(NamedTuple):
-    """A transformer with its columns, which are some of those in the ``shared`` dask DataFrame."""
+    """A transformer and its input, a subset of the columns of the ``shared`` dask DataFrame."""
 
     name: str
     transformer: Any
@@ -351,7 +351,7 @@ class _Branch(NamedTuple):
         if has_partitions(result):
             is_sparse = getattr(_steps(self.transformer)[-1], "sparse_output", False) is True
             return Features.of_result(result, is_sparse).weighted(self.weight)
-        # The transformer knows nothing of partitions, so it gets one after the other.
+        # The transformer does not support lazy data, so it is applied to each partition.
         meta = np.empty((0, n_features))
         form = partial(_transform_part, self.transformer, self.is_scalar, meta)
         return Features(self.table.frame, form, meta).weighted(self.weight)

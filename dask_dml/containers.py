@@ -63,8 +63,8 @@ def names_out(transformer: Any) -> pd.Index[Any]:
 def in_container(found: Any, X: Any, transformer: Any) -> Any:
     """Return transformed rows as `set_output` asks, or else as a frame if X is one.
 
-    Categories and sparse rows become a frame only if `set_output` asks for it, and so do the
-    features of documents, whose X is None.
+    Categories, sparse rows and vectorized documents (for which X is None) become a frame only if
+    `set_output` asks for it.
     """
     if is_dask_frame(found):
         return found

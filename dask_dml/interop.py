@@ -1,4 +1,4 @@
-"""Which estimators take lazy data, and pandas, NumPy and SciPy objects for all others."""
+"""Tells which estimators take lazy data, and converts it to pandas, NumPy or SciPy for the rest."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def as_standard(X: Any, names: Any = None) -> Any:
 
 
 def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Return arguments of `fit` with the weights of a dataset, unless they have weights already."""
+    """Add a dataset's sample weights to the fit parameters, unless those already have weights."""
     name, last = "sample_weight", estimator
     if weights is None or any(key.endswith(name) for key in params):
         return dict(params)
@@ -94,7 +94,7 @@ def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> di
 
 
 def _open(values: Any) -> Any:
-    """Return the dask collection of lazy values, and otherwise anything that is none."""
+    """Return lazy values as a dask collection, and other values unchanged."""
     if is_dask_frame(values):
         return settle_frames(values)[0]
     rows = open_rows(values) if hasattr(values, "feature_names") else None
@@ -110,7 +110,7 @@ def _open(values: Any) -> Any:
 
 
 def _join(parts: Any, axis: int) -> Any:
-    """Join the blocks of an array, which are in a list for each axis."""
+    """Concatenate the blocks of an array, given as nested lists with one level per axis."""
     if not isinstance(parts, list):
         return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
     blocks = [_join(part, axis + 1) for part in parts]

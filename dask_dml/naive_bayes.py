@@ -77,7 +77,7 @@ class ClassQuery(Query[ClassSums]):
     """Checks all rows, and adds up those of each class."""
 
     feature_names: tuple[str, ...]
-    # Whether a class with so few rows in a block that its sums would reveal them is refused.
+    # If True, a class is refused if it has so few rows in a block that its sums would reveal them.
     is_aggregate: bool
 
     reads = frozenset({"X", "y", "sample_weight"})
@@ -169,7 +169,7 @@ class _NaiveBayes(Estimator):
         return np.dtype(np.float64)
 
     def _check_priors(self, name: str) -> Array:
-        """Return the argument that has the prior probability of each class, or refuse it."""
+        """Validate and return the class priors in the parameter ``name``."""
         priors, n_classes = np.asarray(getattr(self, name), np.float64), len(self.classes_)
         if priors.shape != (n_classes,):
             fault = "Number of priors must match number of classes"

@@ -138,7 +138,7 @@ class Rows:
         return any(owner.is_pinned for owner in getattr(self.dataset, "owners", ()))
 
     def refuse_pinned(self, what: str) -> None:
-        """Refuse parties' data for something that would take values of single rows elsewhere."""
+        """Refuse parties' data for operations that would move per-row values off their workers."""
         if self.is_pinned:
             parties = ", ".join(repr(owner.name) for owner in self.dataset.owners)
             raise IncompatibleError(
@@ -148,7 +148,7 @@ class Rows:
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The float type of the features: float32 if they are, and otherwise float64."""
+        """The float type of the features: float32 for float32 input, and otherwise float64."""
         X = self.X if self.dataset is None else self.dataset.X
         if isinstance(X, list | tuple):
             return np.dtype(np.float64)

@@ -207,7 +207,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return found
 
     def _infer_meta(self, method: str, blocks: da.Array, frame: Any, names: Any) -> Any:
-        """Return what a method gives for no rows, by which Dask knows its type."""
+        """Return an empty result of a method, which Dask uses as ``meta``."""
         model, given = self._model, getattr(self, f"{method}_meta", None)
         if given is not None:
             return given[:0]

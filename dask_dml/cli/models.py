@@ -101,7 +101,7 @@ def open_rows(
 ) -> tuple[Any, Any]:
     """Open files as features and a target, or stores as a dataset, which has its own target.
 
-    Files are read as those of a ``fitted`` model were.
+    Given a ``fitted`` model, files are parsed in the same way as its training data.
     """
     if not are_table_files(stores):
         return open_stores(stores), None
@@ -465,7 +465,7 @@ def predict_command(
 
 
 def _read_once(rows: Any) -> Any:
-    """Plan now how the used columns are read, so that predictions and probabilities share it."""
+    """Optimise the graph now, so that predictions and probabilities share one read of files."""
     if isinstance(rows, EncodedRows):
         return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
     if not is_dask_frame(rows):

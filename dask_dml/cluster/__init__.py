@@ -1,4 +1,4 @@
-"""Clustering: `k_means` has the estimator, and `seeding`, `solving` and `kernel` its method."""
+"""Clustering: the estimator is in `k_means`, the algorithm in `seeding`, `solving`, `kernel`."""
 
 from typing import TYPE_CHECKING
 

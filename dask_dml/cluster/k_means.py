@@ -40,16 +40,16 @@ class KMeans(
     Rows are read once in each round, and never brought together. Labels and distances of lazy rows
     are lazy. Sparse rows stay sparse.
 
-    Parties' rows are not sampled: initial centres come from splitting clusters, and each block
-    leaves a cluster out of its sums if it has fewer than three rows in it.
+    On parties' data no rows are sampled. Initial centres come from repeatedly splitting clusters,
+    and a block withholds its sums for any cluster that has fewer than three of its rows.
 
     Parameters
     ----------
     n_clusters : int
     init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
-        Where centres begin. The first two names stand for k-means||, which is k-means++ for many
-        rows: it starts on a sample, to which rows far from all others were added. "random" picks
-        rows of a sample, and ``init(sample, n_clusters, random_state)`` returns centres for one.
+        Initialisation method. The first two both mean k-means||, the scalable form of k-means++,
+        which clusters a sample enriched with distant rows. "random" picks rows from a sample. A
+        callable is called as ``init(sample, n_clusters, random_state)`` and returns the centres.
     n_init : int or "auto"
         Number of starts on that sample, the best of which goes on with all rows; "auto" is 10.
     max_iter : int
@@ -60,15 +60,15 @@ class KMeans(
     random_state : int, RandomState or None
         Seed of the draws; None is 0.
     algorithm : {"lloyd", "elkan", "full", "auto"}
-        Names in scikit-learn and dask-ml for ways to the same result; Lloyd's is always used.
+        Accepted for compatibility with scikit-learn and dask-ml. Lloyd's algorithm is always used.
 
     Attributes
     ----------
     cluster_centers_ : ndarray of shape (n_clusters, p)
-        float32 if the rows are. Sums are always computed in float64.
-    labels_ : array of shape (n,)
-        Cluster of each row; not kept in a saved model. For lazy rows it is lazy, and not kept in a
-        pickle either, since it refers to the rows.
+        float32 for float32 input. Sums are always computed in float64.
+    labels_ : ndarray, dask Series or dask array of shape (n,)
+        Cluster of each row, as `predict` returns it; not kept in a saved model. Lazy labels are
+        not pickled either, since they refer to the training data.
     inertia_ : float
         Weighted sum of the squared distances of the rows to their nearest centres.
 

@@ -27,9 +27,9 @@ def assign_rows(
 ) -> tuple[Array, Array]:
     """Write the number of each row's nearest centre, the first of several, and the distance to it.
 
-    ``pieces`` have all rows, of shape (n, p), and are overwritten. The others have the shapes (n,),
-    but centres (k, p) and the origin (p,). Distances are squared. Returns the weights (k,) of the
-    clusters, and the weighted sums (k, p) of their rows minus the origin.
+    ``pieces`` together hold the rows (n, p), and are overwritten. ``centers`` has shape (k, p),
+    ``origin`` (p,), and the other arrays (n,). Distances are squared. Returns the weights (k,) of
+    the clusters, and the weighted sums (k, p) of their rows relative to the origin.
     """
     centers = centers - origin
     k, p = centers.shape
@@ -127,7 +127,7 @@ def assign_sparse_rows(
     distance2: Array,
 ) -> tuple[Array, Array]:
     """Do the same as `assign_rows` for canonical CSR rows, using only their stored values."""
-    # A feature that is zero in some rows is not far from zero, relative to its spread.
+    # Features with implicit zeros need no shift: their offset is small relative to their spread.
     _, unshifted = split_center(implicit_rows(X), origin)
     shift = origin - unshifted
     by_feature = np.subtract(centers.T, shift[:, None], order="C")
@@ -177,7 +177,7 @@ def _assign_sparse(
             if scores[c] < scores[nearest]:
                 nearest = c
         w = weight[i] if len(weight) > 0 else 1.0
-        # Summed in the order of `squares`, so that a row on its centre has the distance 0.
+        # Sum in the same order as `squares`, so that a row equal to its centre has distance 0.
         near, covered = 0.0, 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]

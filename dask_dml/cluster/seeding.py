@@ -1,7 +1,7 @@
-"""Initial centres: the best of several starts on weighted points that stand for all rows.
+"""Initial centres: the best of several k-means runs on weighted points that represent the data.
 
-The points are a sample, to which k-means|| adds rows far away. Parties' rows may not be sampled, so
-there the points are the means of many small clusters, which come from splitting larger ones.
+The points are a sample, to which k-means|| adds distant rows. Parties' rows must not be sampled, so
+for them the points are the means of many small clusters, which come from splitting larger ones.
 
 References
 ----------
@@ -49,7 +49,7 @@ _NUDGE = 1e-3  # distance of the halves of a split cluster from its mean, relati
 
 
 def check_centers(given: Any, n_clusters: int, n_features: int) -> Array:
-    """Return a copy of initial centres that the user has chosen, or refuse them."""
+    """Validate the user's initial centres, and return them as a float64 array."""
     centers = dense(given) if scipy.sparse.issparse(given) else np.array(given, np.float64)
     if centers.shape != (n_clusters, n_features):
         is_count_right = centers.shape[:1] == (n_clusters,)
@@ -76,11 +76,11 @@ class Starts:
     def best(self, points: Any, weight: Array) -> Array:
         """Return the centres (k, p) with the least inertia; points are dense or CSR (m, p)."""
         k, (n_points, n_features) = self.n_clusters, points.shape
-        if n_points < k:  # the other rows have no weight
+        if n_points < k:  # all other rows have zero weight
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
-        # Hashed words use few of their columns, and a centre is zero in all others.
+        # Hashed text leaves most features empty, and the centres are zero in those.
         used, centers = np.union1d(points.indices, [0]), np.zeros((k, n_features))
         centers[:, used] = self._best(points[:, used], weight)
         return centers
@@ -112,7 +112,7 @@ class Starts:
 
 
 def _near_zero(points: Any) -> Any:
-    """Move all points alike, so that scikit-learn's distances keep their digits."""
+    """Translate the points towards zero, so that scikit-learn's distances stay accurate."""
     if isinstance(points, np.ndarray):
         return points - points[0]
     is_full = np.bincount(points.indices, minlength=points.shape[1]) == points.shape[0]
@@ -122,7 +122,7 @@ def _near_zero(points: Any) -> Any:
 
 
 def _swap(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
-    """Put centres on rows far from all others, each time instead of the centre missed least."""
+    """Local search: swap the least useful centre for a distant row if that lowers the inertia."""
     centers, generator, every = centers.copy(), np.random.default_rng(seed), np.arange(len(weight))
     distance2 = measure_distances2(rows, centers)
     for _ in range(_SWAPS_A_CENTER * len(centers)):
@@ -158,13 +158,13 @@ class Sample:
 
     @classmethod
     def of(cls, rows: Any) -> Self:
-        """Take rows apart."""
+        """Decompose dense or CSR rows into plain arrays."""
         if isinstance(rows, np.ndarray):
             return cls(rows, np.empty(0), np.empty(0))
         return cls(rows.data, rows.indices, rows.indptr)
 
     def rows(self, n_features: int) -> Any:
-        """Put the rows together."""
+        """Rebuild the dense or CSR rows."""
         if self.values.ndim == 2:
             return self.values
         shape = len(self.indptr) - 1, n_features
@@ -175,7 +175,7 @@ class Sample:
 class SeedingState(State):
     """State of `Seeding`."""
 
-    centers: Array  # those of the first draw, and at last of all, shape (k, p); empty before
+    centers: Array  # shape (k, p), from the first draw and finally from all; empty at the start
     sample: Sample  # rows of all draws
     # Number of rows and total chance of each draw, shape (d,).
     n_drawn: Array
@@ -185,8 +185,8 @@ class SeedingState(State):
 class Seeding(Solver[SeedingState]):
     """Finds initial centres on a sample.
 
-    For k-means||, each further draw takes two rows for each cluster, far from all centres. All rows
-    that were drawn are then clustered, with weights by which they stand for all.
+    For k-means||, each further draw takes two rows per cluster, favouring those far from all
+    centres. The drawn rows are then clustered with importance weights.
     """
 
     def __init__(self, starts: Starts, survey: Survey) -> None:
@@ -235,7 +235,7 @@ class Seeding(Solver[SeedingState]):
         return np.concatenate([state.centers, dense(rows[start:stop])])
 
     def _weights(self, state: SeedingState) -> Array:
-        """Return how many rows each one stands for, by the chance that any draw takes it."""
+        """Return importance weights: the inverse of each row's probability of being drawn."""
         rows = state.sample.rows(self._n_features)
         chance = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
         for draw in range(1, len(state.n_drawn)):
@@ -252,7 +252,7 @@ class Seeding(Solver[SeedingState]):
 class SplittingState(State):
     """State of `Splitting`."""
 
-    centers: Array  # of the small clusters, shape (m, p); at last the initial centres (k, p)
+    centers: Array  # of the small clusters, shape (m, p); finally the initial centres (k, p)
     n_rounds: int = 0
 
 

@@ -2,7 +2,7 @@
 
 Lloyd's method assigns rows to their nearest centres, and moves centres to the means of their rows.
 Products and sums are taken relative to an origin among the centres, so that features far from zero,
-such as timestamps, keep their digits.
+such as timestamps, lose no precision.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _ROWS = frozenset({"X", "sample_weight"})
 
 
 def choose_origin(centers: Array) -> Array:
-    """Return a median of centres (k, p), which is exactly the value of a constant feature."""
+    """Return the feature-wise median of centres (k, p), which is exact for constant features."""
     middle = len(centers) // 2
     return np.array(np.partition(centers, middle, axis=0)[middle], np.float64)
 
@@ -231,7 +231,7 @@ class Lloyd(Solver[LloydState]):
 
     def __init__(self, first: Array, max_iter: int, least_move2: float) -> None:
         self._first, self._max_iter, self._least_move2 = first, max_iter, least_move2
-        # The same in all rounds, so that the same assignment gives exactly the same centres.
+        # The origin is fixed, so that the same assignment gives bit-for-bit identical centres.
         self._origin = choose_origin(first)
 
     def start(self) -> LloydState:

@@ -98,7 +98,7 @@ _listening: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class _Findings:
-    """The content of `PartitionFindings`, and the place of the call that it belongs to."""
+    """The state of `PartitionFindings`, and the call site that its warning points to."""
 
     def __init__(self, judge: Judge) -> None:
         self._caller, self._told = _find_caller(), _told.get()

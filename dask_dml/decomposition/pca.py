@@ -65,7 +65,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     ----------
     components_ : ndarray of shape (n_components, p)
         Directions, the one with the largest singular value first. The largest entry of each is
-        positive. `PCA` and `TruncatedSVD` have float32 arrays if the rows are float32.
+        positive. `PCA` and `TruncatedSVD` have float32 attributes for float32 input.
     explained_variance_, explained_variance_ratio_ : ndarray of shape (n_components,)
         Variance of the rows along each component, and its share of the variance of all columns.
     singular_values_ : ndarray of shape (n_components,)
@@ -253,7 +253,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
 def _select_used_columns(survey: Survey, n_least: int) -> NDArray[np.intp] | None:
     """Return the columns of sparse rows that are not all zero, at least ``n_least``; None for all.
 
-    Hashed words leave most columns empty, and directions are zero in those.
+    Hashed text leaves most features empty, and the components are zero in those.
     """
     is_used = (survey.lower != 0.0) | (survey.upper != 0.0)
     is_used[:n_least] |= np.count_nonzero(is_used) < n_least
@@ -289,7 +289,7 @@ class PCA(_Decomposition):
     whiten : bool
         Scale the components of rows to variance 1.
     svd_solver : {"auto", "full", "covariance_eigh", "arpack", "randomized", "tsqr"}
-        The method here is always the same. As in scikit-learn, "arpack" with
+        The same solver is used for every value. As in scikit-learn, "arpack" with
         ``n_components=None`` leaves out the last component.
     iterated_power : int or "auto"
         Most power iterations beyond 2,000 columns, at least 4; "auto" is 7.

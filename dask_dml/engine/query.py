@@ -43,8 +43,8 @@ T_co = TypeVar("T_co", covariant=True)
 
 # Parts of a block that queries and steps read.
 EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
-# Fewest rows of a group, such as a cluster, whose sums may leave a party's block. Those of one or
-# two rows give their values away.
+# Minimum size of a group, such as a cluster, whose sums may leave a party's block. Sums over one or
+# two rows would reveal their values.
 MIN_GROUP_ROWS = 3
 
 

@@ -334,7 +334,7 @@ class TreeEstimator(RunParameters, Estimator):
         -------
         ndarray, dask Series or dask array of shape (n,)
             The likeliest classes; or the expected values, medians or quantiles, by the loss. For a
-            dask DataFrame it is a Series that is aligned with it.
+            dask DataFrame, the result is an aligned dask Series.
         """
         check_is_fitted(self)
         return as_predictions(self._map_scores(X, *self._prediction()))

@@ -171,7 +171,7 @@ class _WordCounter(_Vectorizer):
     def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
         """Return the function that counts the words of partitions, or None if none is needed."""
         open_documents(documents.frame, self._kinds)  # refuses numbers, and several columns
-        # scikit-learn checks the parameters and warns of them, here and not on the workers.
+        # Let scikit-learn validate the parameters here, so that workers do not give its warnings.
         if self.vocabulary is not None:
             sklearn_text.CountVectorizer.fit_transform(self, [])
         else:

@@ -86,8 +86,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     tol : float
         Relative gap to reach: (objective - optimum) / objective.
     max_iter : int
-        Most iterations. If ``solver="auto"`` chooses L-BFGS for many penalised coefficients, the
-        default of 100 stands for 1,000.
+        Maximum number of iterations. If ``solver="auto"`` chooses L-BFGS for a large penalised
+        model, the value 100 (the default) is raised to 1,000.
 
     Attributes
     ----------

@@ -58,8 +58,8 @@ class FittedLinearModel(Estimator):
         Returns
         -------
         ndarray, dask Series or dask array of shape (n,), or an array (n, T) for T targets
-            Labels of a classifier, and expected values of a regressor. For a dask DataFrame they
-            are a Series that is aligned with it.
+            Labels of a classifier, and expected values of a regressor. For a dask DataFrame and one
+            target, the result is an aligned dask Series.
         """
         self._check_whole("predict alone")
         return as_predictions(self._map_scores(X, *self._prediction()))

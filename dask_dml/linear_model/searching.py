@@ -41,7 +41,7 @@ _PENALTIES: dict[type, tuple[str, ...]] = {
 # Each training set has a Hessian of this many coefficients for each penalty.
 _MOST_COORDINATES = 2000
 # Values that vary by less than this fraction of their distance from the mean of all rows lose too
-# many digits when that mean is subtracted.
+# much precision when that mean is subtracted.
 _LEAST_VARIATION = 1e-3
 # A column with a larger deviation may look constant in a training set just because of rounding.
 _LARGEST_SCALE = 1e3

@@ -76,7 +76,7 @@ class ScoredRows(NamedTuple):
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredRows:
     """Apply a model to rows, reading them once; see `evaluate` for the arguments."""
     rows = open_rows(X, y, sample_weight)
-    if isinstance(rows.dataset, JoinedRows):  # parties with columns share scores and labels anyway
+    if isinstance(rows.dataset, JoinedRows):  # vertical parties already share scores and labels
         rows.refuse_pinned("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
     scores, answers = compute_scores(model, rows.X), compute_answers(model, rows.X)

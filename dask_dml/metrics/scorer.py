@@ -67,7 +67,7 @@ def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) ->
 def is_standard_scorer(scorer: Any) -> bool:
     """Return whether a scorer is the estimator's `score`, or has only metrics that we know.
 
-    These depend on the values of targets, predictions and weights, and not on their containers.
+    Such metrics depend only on the values of targets, predictions and weights, not on containers.
     """
     if type(scorer) is _MultimetricScorer:
         return all(map(is_standard_scorer, scorer._scorers.values()))
@@ -85,7 +85,7 @@ def uses_only_predictions(scorer: Any) -> bool:
 
 
 def adapt_to_lazy_data(scorer: Any) -> Any:
-    """Return a scorer for an estimator that takes lazy data, whose own code gets none.
+    """Adapt a scorer to an estimator that takes lazy data, so that the scorer's code sees none.
 
     A metric receives targets, predictions and metadata in memory, while the features stay lazy. A
     function of the estimator, X and y receives X in memory too.

@@ -197,8 +197,8 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
 
     Transformers of a pipeline learn from the training rows of each fold. Scalers, imputers,
     vectorizers and encoders other than `TargetEncoder` do so once for all candidates that differ in
-    the last step only. With other steps, subclasses or custom scorers, each candidate is fitted by
-    itself.
+    the last step only. With other steps, subclasses or custom scorers, each candidate is fitted
+    separately.
 
     If a candidate has an estimator of another package, lazy data is loaded into this process as
     pandas, NumPy or SciPy objects. To keep the steps before it lazy, wrap it in
@@ -393,8 +393,8 @@ def cross_val_predict(
 def _open_arguments(
     estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
-    """Do what `_open_data` does for the arguments of a function of cross-validation."""
-    # The key of the groups is no name, so that no metadata can have it.
+    """Do what `_open_data` does for the arguments of a cross-validation function."""
+    # The groups go under the empty key, which cannot collide with a metadata name.
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):
         data = {"X": features, "y": target, "groups": params.pop(""), "params": params}
@@ -416,7 +416,7 @@ def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: 
     for fitted, test in zip(fits["estimator"], tests, strict=True):
         (part,) = to_memory(getattr(fitted, method)(_safe_indexing(X, test)))
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
-        if classes is not None:  # a training set may lack some
+        if classes is not None:  # a training fold may lack some classes
             columns = np.searchsorted(classes, fitted.classes_)
             part = _enforce_prediction_order(columns, part, len(classes), method)
         parts.append(part)

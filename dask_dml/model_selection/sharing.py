@@ -6,7 +6,7 @@ scikit-learn gives the fits of a search to joblib. `SharedPasses` sees all of th
 - Other candidates that differ in the last step of a pipeline share the rows that the steps before
   have transformed.
 
-Both are for steps and scorers that are known to give the results of separate fits. All others,
+Both apply only to steps and scorers known to give the same results as separate fits. All others,
 including subclasses of known ones, are fitted and scored by scikit-learn's own code.
 """
 
@@ -55,8 +55,8 @@ from dask_dml.rows import open_rows
 _N_JOBS = 1000
 # Parameters by which linear models may differ that are fitted together.
 _PENALTIES = ("C", "alpha", "l1_ratio")
-# Transformers that treat each row by itself, and training rows like all others. `TargetEncoder`
-# does not, nor does scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
+# Row-wise transformers whose `fit_transform` equals `fit` followed by `transform`. That excludes
+# `TargetEncoder`, and scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
 _IN_BOTH = (
     "MinMaxScaler OneHotEncoder OrdinalEncoder PolynomialFeatures QuantileTransformer RobustScaler "
     "SplineTransformer StandardScaler"
@@ -119,13 +119,13 @@ class _Fit:
 
     @property
     def may_share(self) -> bool:
-        """Whether nothing but its score is asked of this fit, and by a scorer that we know."""
+        """Whether only the score of this fit is needed, and the scorer is a standard one."""
         options = self.options
         is_routed = get_config()["enable_metadata_routing"] and self.last_step
         return (
             is_standard_scorer(options["scorer"])
             and not options.get("return_estimator")
-            and options["verbose"] <= 1  # above, each fit prints its result
+            and options["verbose"] <= 1  # at higher levels, each fit prints its result
             and not getattr(options.get("caller"), "_skl_callbacks", None)
             and "steps" not in self.parameters
             # Any step may have requested the metadata, under any name.
@@ -304,7 +304,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     splits = {_split_key(fit): fit.split for fit in fits}
     given, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
     is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
-    # Those of a dataset count in the estimator's own `fit` and `score`, unless others are given.
+    # The estimator's own `fit` and `score` use a dataset's weights, unless others are given.
     own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
     weight = own_weight if given.get(weight_name) is None else given[weight_name]
     score_weight = (options["score_params"] or {}).get("sample_weight")
@@ -362,7 +362,7 @@ def _encode_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | Non
         or not (steps or penalties_of(last))
         or not all(_is_row_wise(step) for _, step in steps)
         or not hasattr(last, "__sklearn_tags__")
-        or get_tags(last).input_tags.pairwise  # it would take the transformed rows for a kernel
+        or get_tags(last).input_tags.pairwise  # it would mistake the features for a kernel matrix
         or (open_rows(first.X).is_lazy and not takes_lazy_data([steps, last]))
         or not all(name.startswith(prefix) for name in given)
     ):

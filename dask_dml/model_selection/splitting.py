@@ -1,8 +1,8 @@
 """Training and test rows of any container.
 
 `train_test_split` splits the partitions of a dask frame one by one, when they are computed. So only
-a column of times or groups is read in advance. All other rows are counted and numbered, and
-scikit-learn splits the numbers.
+a column of times or groups is read in advance, or the row counts for ``shuffle=False``. For other
+data, and for sizes given as numbers of rows, scikit-learn splits the row indices.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def train_test_split(
     random_state : int, RandomState or None
         Equal numbers give equal splits.
     shuffle : bool
-        Whether test rows are drawn at random, and both parts are shuffled: lazy rows within each
-        partition or chunk. Otherwise the last rows are the test rows, and all keep their order.
+        Whether to draw the test set at random and shuffle both sets; lazy data is shuffled within
+        each partition or chunk. If False, the last rows are the test set, and the order is kept.
     stratify : str or array-like of shape (n,), optional
         Column, or its name in the first of `arrays`, whose values have the same shares among test
         rows.
@@ -184,7 +184,7 @@ def _split_numbers(
 
 
 def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, list[int]]:
-    """Sort row numbers by their chunk alone, and count those of each chunk."""
+    """Sort row indices stably by chunk, and count those in each chunk."""
     chunk = np.searchsorted(ends, rows, side="right")
     return rows[np.argsort(chunk, kind="stable")], np.bincount(chunk, minlength=len(ends)).tolist()
 
@@ -350,7 +350,7 @@ class _PartitionSplit:
     def select(self, part: Any, start: int, *beside: Any, is_test: bool) -> Any:
         """Select the training or the test rows of a partition.
 
-        ``start`` is the number of its first row for a split by position, and else its own number.
+        ``start`` is the offset of its first row when splitting by position, else the partition id.
         """
         if any(len(each) != len(part) for each in beside):
             raise DataError(

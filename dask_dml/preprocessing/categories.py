@@ -193,7 +193,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         """Find the categories by the types of the columns; no data are read, and y is not used."""
         X = self._open(X)
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
-        # Text is refused below, since it would otherwise stay text without a word.
+        # Text is refused below, since it would otherwise silently stay text.
         texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
         columns = texts if self.columns is None else self.columns
         self.dtypes_ = meta.dtypes[[*columns]].to_dict()

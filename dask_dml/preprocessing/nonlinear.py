@@ -38,7 +38,7 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
     _sources = None
 
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        super()._summariser(table, later)  # refuses what is no number
+        super()._summariser(table, later)  # refuses non-numeric columns
         return None  # the number of columns is enough
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:

@@ -74,9 +74,9 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     - Text, booleans and categories become one feature for each level. Rare levels, and new ones in
       later tables, count as "other", and missing values are a level of their own.
     - Dates and times, also as text like 2024-12-31 or 31.12.2024, become year, month, weekday,
-      hour and day of the month. Outside the training period, weekdays apply if it covers a week,
-      months if it covers a year, and a trend if it covers two years. A date that advances with
-      another one, like delivery with order, becomes the interval between them.
+      hour and day of the month. Extrapolating the effect of the weekday takes a week of training
+      data, that of the month a year, and a trend two years. Of two correlated dates, such as order
+      and delivery, one becomes the interval between them.
     - Ids, free text, and columns with only one value are left out.
 
     With ``for_trees=True`` the result is a DataFrame, which estimators of trees take, also those of
@@ -108,7 +108,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         their time zone or unit is in doubt, or a column is empty or has only unseen categories.
         The last two need at least five rows, and more if such values were common in training.
         "warn" gives one warning for the batch. "raise" reads lazy data once more, to raise before
-        anything is predicted; unreadable values only warn in a column that had some in training.
+        anything is predicted. It still only warns of unreadable values if training had some too.
 
     Attributes
     ----------
@@ -306,7 +306,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         )
         choices = choose_encoders(summary, rules)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
-        self._decimals = get_decimals(X)  # also that of the target, which scores need
+        self._decimals = get_decimals(X)  # including the target's, which scoring needs
         self._set_choices(choices)
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)

@@ -51,8 +51,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
     `fit_transform` encodes each row by the targets of other folds, so that a model cannot read a
     row's own target from its features. The folds of dask data are random, stratified by the target,
-    and the same in each run with the same partitions. There, ``cv`` is a number of folds up to 10,
-    or a shuffling `KFold` or `StratifiedKFold`, of which only that number is used.
+    and deterministic for a given partitioning. For dask data, ``cv`` is a number of folds up to 10,
+    or a `KFold` or `StratifiedKFold` with ``shuffle=True``, of which only ``n_splits`` is used.
 
     The 50,000 most frequent categories of a column of dask data are encoded. Others get the mean of
     the target, as new ones do. Integers with more than 100 different values are a continuous
@@ -227,7 +227,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
 
 def _with_groups(table: FrameEncoding, y: Any) -> Any:
-    """Return the frame of a table with the groups in which its summary has counted the rows."""
+    """Return the table's frame with a column of the groups that its summary assigned to rows."""
     import dask.dataframe as dd
 
     from dask_dml.data.ingest.partitions import per_partition, share_source

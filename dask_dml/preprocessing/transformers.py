@@ -60,7 +60,7 @@ from dask_dml.rows import Rows, open_rows
 from dask_dml.stages import followed
 
 _PLAIN_OUTPUT = {"transform": "default"}
-# Larger results of a function of the rows are not kept as a stand-in.
+# A transformed table with more values than this is not kept whole as a stand-in.
 _WHOLE_VALUES = 2**21
 
 
@@ -279,7 +279,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         return plain
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
-        """Fit lazy rows, and return them with what is known of them now."""
+        """Fit to a lazy table, and return it with its stand-in and partition lengths."""
         table = self._learn(table, y)
         self._fit_stand_in(table.stand_in)
         return table
@@ -385,7 +385,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         super().fit(X)
 
     def _follow(self, X: StandIn) -> Any:
-        """Return the stand-in of the result, or None if only reading the rows tells it."""
+        """Return the stand-in of the result, or None if that needs a pass over the data."""
         sources, names = self._sources, self._names_out
         if sources is None:
             if not X.is_whole or X.n_rows * len(names) > _WHOLE_VALUES:
@@ -653,8 +653,8 @@ class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
     DataFrames, files and datasets are read once, partition by partition, and transformed lazily.
     Their columns may have 50,000 distinct values, or more if rare ones share a number.
 
-    All columns are encoded, unlike in dask-ml. A warning names numeric columns that stand beside
-    columns of the type category.
+    All columns are encoded, unlike in dask-ml. If a frame has both numeric and categorical columns,
+    a warning names the numeric ones.
     """
 
     def _fit(self, X: Any, **options: Any) -> Any:

@@ -104,7 +104,7 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
     first = next(frames)
-    # pandas cannot read all the names that it gives to Arrow's types, and needs none of them.
+    # pandas cannot parse some of the metadata that it writes for Arrow dtypes, and needs none.
     named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
     metadata = to_table(first[named], preserve_index=False).schema.metadata
     schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)

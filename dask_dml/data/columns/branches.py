@@ -31,7 +31,7 @@ from dask_dml.matrix.categorical import CategoricalBlock
 
 @dataclass(frozen=True, eq=False)
 class Features:
-    """The result of one branch: ``form`` makes a block like ``meta`` of a partition of ``frame``.
+    """A branch's result: ``form`` turns each partition of ``frame`` into a block like ``meta``.
 
     Blocks are arrays, sparse matrices, `CategoricalBlock` or DataFrames.
     """
@@ -49,7 +49,7 @@ class Features:
             return cls(result, unchanged, result._meta)
         table, form = rows.encoding, rows.encoding.form
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
-        if is_dask_frame(result):  # also codes become a frame if `set_output` asks for one
+        if is_dask_frame(result):  # even codes become a frame if `set_output` asks for one
             form = compose_forms(form, _as_dense)
         elif table.has_codes:
             function = form.compute(scheduler="sync") if isinstance(form, Delayed) else form
@@ -78,7 +78,7 @@ def _weigh(weight: float, block: Any) -> Any:
 
 
 def has_other_values(block: Any) -> bool:
-    """Whether a block may have other values than numbers, such as text, categories or times."""
+    """Whether a block may hold non-numeric values, such as text, categories or times."""
     dtypes = block.dtypes if isinstance(block, pd.DataFrame) else [getattr(block, "dtype", None)]
     return any(getattr(dtype, "kind", "") == "O" or non_numeric_kind(dtype) for dtype in dtypes)
 
@@ -124,7 +124,7 @@ def _as_numbers(block: Any) -> Any:
 def join_features(
     branches: Sequence[Features], table: FrameEncoding, names: Any, layout: str
 ) -> Any:
-    """Put the features of branches side by side, lazily, with one reading of their ``table``.
+    """Put the features of branches side by side, lazily, reading their ``table`` only once.
 
     The ``layout`` is "sparse", "codes" or "dense". Returns `EncodedRows`, or a dask DataFrame if
     dense features are not all numbers.
@@ -133,7 +133,7 @@ def join_features(
 
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
-        frames = settle_frames(*frames)  # as that of a cross-fitted branch is
+        frames = settle_frames(*frames)  # to match the cross-fitted branch, which is settled
     joined = dd.map_partitions(
         _join_partitions,
         *frames,

@@ -35,14 +35,14 @@ _SECOND = 1 / 86_400  # in days
 # Ranges of a number and periods of a time that have a feature of their own, if asked for; each has
 # at least so many times the rows that a level needs.
 _RANGES, _PERIODS, _RANGE_ROWS = 10, 32, 10
-# From this correlation on, two columns of times advance together, like order and delivery.
+# Above this rank correlation, two time columns advance together, like order and delivery dates.
 _TOGETHER = 0.5
 # Number columns whose missing values have a feature of their own. Beyond that, wide tables would
 # take twice the memory.
 _MARKED_COLUMNS = 100
 # A column is left out if levels with a code of their own have less than this share of its rows.
 _COVERED = 0.05
-# A column with categories also has free text if that is in this share of its rows.
+# A categorical column also counts as free text if at least this fraction of its values are.
 _FREE_TEXT = 0.2
 
 
@@ -219,10 +219,10 @@ def _choose_time(
 
 
 def _relate_times(choices: list[Choice], table: TableSummary) -> list[Choice]:
-    """Encode times that advance with those of another column by the interval between them.
+    """Encode a time column that is correlated with another as the interval between the two.
 
-    Their own years and months would say nearly the same, and end on another day. The column that
-    keeps these is the one with the fewest missing values, and then with the shortest period.
+    Its own calendar features would be nearly collinear with the other's, with a different training
+    period. The column with the fewest missing values keeps them; ties go to the shortest period.
     """
     by_column = {each.column: each for each in choices}
     times = [
@@ -254,7 +254,7 @@ def _relate_times(choices: list[Choice], table: TableSummary) -> list[Choice]:
 
 
 def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
-    """Whether two samples of days are correlated; by ranks, since placeholder dates are common."""
+    """Whether two samples of days are rank-correlated; ranks are robust to placeholder dates."""
     both = pd.DataFrame({"first": first, "second": second}).dropna()
     return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _TOGETHER)
 

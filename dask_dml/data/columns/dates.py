@@ -1,9 +1,9 @@
 """The calendar features that a training period can identify, and their values outside of it.
 
-A count of days is nearly the sum of year and month. Beside their categories, its slope rests only
-on what happens within the months, and the categories cancel it until a new year or month has none.
-So the count is split into the year and the day of the month, which span the same models. The
-prediction for a later time then follows from effects that the training rows have shown.
+A running count of days is nearly collinear with the one-hot year and month. Its slope is then
+identified only by variation within months, and the one-hot coefficients offset it, so predictions
+jump in an unseen year or month. The count is therefore split into the year and the day of the
+month. These span the same models, but extrapolate only effects that were seen in training.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ Times: TypeAlias = NDArray[np.datetime64]
 YEAR_DAYS = 365.25
 # Names of the features that are numbers.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
-# Calendar days of training rows from which on a part is expected to have the same effect in its
-# next cycle. The day of the month needs two cycles, since in one it is the same as a trend.
+# Shortest training period, in calendar days, for which a part's effect is extrapolated. The day of
+# the month needs two cycles, since within one it cannot be distinguished from a trend.
 _CYCLE_DAYS = {"hour": 2, "weekday": 7, DAY_OF_MONTH: 59, "month": 364}
-# A trend is told from the seasons by comparing whole years.
+# Separating a trend from seasonality takes two whole years.
 _TREND_DAYS = 2 * _CYCLE_DAYS["month"]
-# The test rows of a random split may lie a few gaps between neighbouring times outside the period.
+# Test rows of a random split may fall just outside the period. The margin for them is this many
+# times the mean gap between consecutive training times.
 _MARGIN_GAPS = 3
 _DAY_US = 86_400e6
 
@@ -66,7 +67,7 @@ class TrainingPeriod:
 
     @classmethod
     def of_rows(cls, first: float, last: float, n_rows: int) -> TrainingPeriod:
-        """Make the period of so many times."""
+        """Make the period from the range and the number of the training times."""
         return cls(first, last, _MARGIN_GAPS * (last - first) / n_rows)
 
     @property
@@ -79,7 +80,7 @@ class TrainingPeriod:
         return self.n_days >= _CYCLE_DAYS[part]
 
     def counterparts(self, days: Days) -> Days:
-        """Return the training time that stands for each time.
+        """Map each time to its counterpart in the training period.
 
         Outside the period, that is the same date in the nearest training year. If the period is
         shorter than a year, it is NaN.
@@ -89,13 +90,13 @@ class TrainingPeriod:
         is_outside = np.abs(beyond) > self.margin
         if not self.repeats("month"):
             return np.where(is_outside, np.nan, nearest)
-        # A date may be up to a day from its place in a year of average length.
+        # Leap years shift a date by up to 0.75 days relative to a year of average length.
         years = np.sign(beyond) * np.maximum(np.ceil((np.abs(beyond) - 0.75) / YEAR_DAYS), 1.0)
         moved = np.clip(_move_by_years(days, -years), self.first, self.last)
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
-        """Choose the features that are numbers, given the parts that vary in the training rows."""
+        """Choose the numeric features, given the parts that vary in the training rows."""
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
         return [TREND] * (self.n_days >= _TREND_DAYS) + [DAY_OF_MONTH] * (DAY_OF_MONTH in varying)
@@ -106,7 +107,7 @@ class TrainingPeriod:
 
 
 def _move_by_years(days: Days, years: Days) -> Days:
-    """Return the same dates so many years later; missing times become any date."""
+    """Shift dates by whole calendar years; missing times stay NaN."""
     dates = np.floor(np.nan_to_num(days)).astype("M8[D]")
     months = dates.astype("M8[M]")
     moved = months + (12 * np.nan_to_num(years)).astype("m8[M]") + (dates - months)

@@ -5,9 +5,9 @@ An encoder is plain data, which JSON can hold. Its features are ``numbers``, by 
 should have, such as "numbers like 4.50".
 
 ``encode(values, numbers, codes)`` fills the encoder's columns of the numbers, which hold 0, and of
-the codes, which hold `NO_CATEGORY`. It returns which rows have no usable value: none, one that
-cannot be read, or a category without a feature. A `TableEncoder` has an encoder for each column of
-a table.
+the codes, which hold `NO_CATEGORY`. It returns a mask of the rows whose value is missing,
+unreadable, or a category without a feature. A `TableEncoder` has an encoder for each column of a
+table.
 """
 
 from __future__ import annotations
@@ -238,7 +238,7 @@ class Interval:
 
 @dataclass(frozen=True)
 class TimeEncoder:
-    """Codes of the parts of a time, and numbers that are named in ``slopes``; see `dates`.
+    """One-hot codes of the parts of a time, and the numeric features in ``slopes``; see `dates`.
 
     ``parts`` has the years, months, weekdays and hours that have a category, and ``form`` is that
     of text. Each of the ``periods``, which begin so many days after the first and are equally long,
@@ -300,7 +300,7 @@ class TimeEncoder:
         return f"times like {first.strftime('%Y-%m-%d' if self.form == ISO else self.form)}"
 
     def read(self, values: Column) -> dates.Times:
-        """Read local times; what is no time becomes NaT."""
+        """Parse values as local times; unreadable ones become NaT."""
         return read_times(values, self.zone, self.form)
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
@@ -366,7 +366,7 @@ class WordEncoder:
 
 
 Encoder: TypeAlias = NumberEncoder | LevelEncoder | TimeEncoder | WordEncoder
-# Is shown each column that is encoded, and the rows without a usable value.
+# A callback that receives each encoded column and the mask of its rows without a usable value.
 Inspector: TypeAlias = Callable[[Encoder, Column, Rows], None]
 
 

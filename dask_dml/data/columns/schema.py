@@ -41,12 +41,13 @@ from dask_dml.data.warning import PartitionFindings, describe_columns, say_unrea
 from dask_dml.data.workers import run
 from dask_dml.errors import DataError
 
-# A column without a usable value is reported if training makes that less likely than this. No value
-# counts as rarer than `_RAREST`, so fewer than five rows, such as a single request, never are.
+# A column without any usable value is reported if, by the training frequencies, that is less likely
+# than `_UNLIKELY`. Frequencies are floored at `_RAREST`, so a batch of fewer than five rows, such
+# as a single request, is never reported.
 _UNLIKELY, _RAREST = 1e-3, 0.25
 # Distinct values of a column that one partition reports.
 _MOST_VALUES = 1_000
-# Attribute of a partition with its number, and the number of partitions.
+# Key in a partition's `attrs` that holds its number and the number of partitions.
 _NUMBER = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 
@@ -57,8 +58,8 @@ class ColumnSchema:
 
     ``missing`` and ``rare`` are the fractions of rows without a value and with a category that has
     no feature. ``has_unread`` says that some values could not be read, and ``is_guess`` that the
-    decimal mark was guessed. ``has_offset`` and ``is_duration`` are None if either will do. The
-    defaults accept every batch: they are those of models that were saved without a schema.
+    decimal mark was guessed. ``has_offset`` and ``is_duration`` are None if they are not checked.
+    The defaults accept every batch; they apply to models that were saved without a schema.
     """
 
     missing: float = 1.0
@@ -127,7 +128,7 @@ class _Finding(NamedTuple):
 class BatchCheck:
     """Compares a batch with the training schema, and warns of mismatches or ``raises``.
 
-    ``misread`` has what is known about columns before any row is read; see `reconcile`.
+    ``misread`` has the mismatches that are known before any row is read; see `reconcile`.
     """
 
     schema: Mapping[str, ColumnSchema]
@@ -140,7 +141,7 @@ class BatchCheck:
         """Add what is odd about a column of one partition to the findings."""
         n_unusable = int(np.count_nonzero(unusable))
         is_unusable = 0 < n_unusable == len(unusable)
-        # Some new categories are normal; text that is no number or time is not.
+        # A few unseen categories are normal, but unreadable numbers or times are not.
         is_counted = is_unusable or (n_unusable and encoder.expected)
         odd = _count_values(values, unusable) if is_counted else Counter()
         hint = _compare_kinds(encoder, self.schema[encoder.column], values)
@@ -188,7 +189,7 @@ def _count_values(values: Column, unusable: Rows) -> Counter[str]:
 
 
 def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
-    """Return the most frequent odd value, and how many differ; 0 if that is not known."""
+    """Return the most frequent odd value, and the number of distinct ones (0 if unknown)."""
     values: Counter[str] = Counter()
     for each in findings:
         values.update(each.values)
@@ -205,7 +206,7 @@ def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
 
 
 def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
-    """Say that no row has a usable value, unless that is unremarkable after this training data."""
+    """Describe a column without any usable value, unless the training data makes that likely."""
     if sum(each.n_unusable for each in findings) < n_rows:
         return ""
     n_unseen = 0 if findings[0].expected else sum(each.n_odd for each in findings)
@@ -222,7 +223,7 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
 
 
 def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Say if values can be read, but their unit or time zone is not certain."""
+    """Return a hint if values are readable, but their unit or time zone is uncertain."""
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if not (schema.is_duration or isinstance(values, list)) and values.dtype.kind in "biuf":
             return ""
@@ -250,7 +251,7 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
 
 
 def _representatives(values: Column, has_text: bool = False) -> list[Any]:
-    """Return a value of each type that a column has, and perhaps of each pattern of its text."""
+    """Return a value of each type in a column and, with ``has_text``, its text patterns."""
     if not isinstance(values, list):
         column = plain_column(values)
         if column.dtype.kind in "biufmM":
@@ -272,7 +273,7 @@ def _has_bare_numbers(values: Column) -> bool:
 def reconcile(
     table: Any, notations: Mapping[str, Notation], encoder: TableEncoder, check: BatchCheck
 ) -> tuple[Any, BatchCheck]:
-    """Correct what `read_frame` could not know about a batch, and note what stays in doubt."""
+    """Correct the guesses of `read_frame` by the training schema, and record the mismatches."""
     corrected, misread = {}, {}
     for each in encoder.encoders:
         name, notation = each.column, notations.get(each.column, Notation())
@@ -308,7 +309,7 @@ def encode_table(
     """Encode a table: at once in this process, lazily if it is a dask DataFrame.
 
     ``lengths`` are the rows of its partitions, if they are known. A check that raises reads a dask
-    DataFrame at once: no partition can tell alone, and no prediction may come before the error.
+    DataFrame eagerly: it needs all partitions, and must fail before anything is predicted.
     """
     if not is_dask_frame(table):
         if check is None:

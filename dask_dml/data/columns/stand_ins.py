@@ -1,11 +1,11 @@
-"""Stand-ins: small tables, made of a summary, to which transformers are fitted.
+"""Stand-ins: small tables, built from a summary, to which transformers are fitted.
 
 A transformer hands its stand-in on to the next one, which then need not read the data again, but
 only if the result is what reading would give. There are three such cases:
 
-- A function of single values keeps the counts of a column whose distinct values are all known.
+- An element-wise function keeps the counts of a column whose distinct values are all known.
 - An affine function, which may also fill in missing values, keeps the moments and the range.
-- Any function of the rows can be applied to a sample that has all of them.
+- Any row-wise function can be applied to a sample that contains all rows.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class Column(NamedTuple):
 class StandIn(pd.DataFrame):
     """A stand-in: first a random sample of the rows, then for each column its values with counts.
 
-    The sample has ``n_drawn`` of the table's ``n_rows``, and ``is_whole`` if these are the table's
-    rows themselves. ``counts`` has the rows of the table for each of the last values, and
-    ``is_counted`` says whether these are all distinct values of a column. If the table
+    The sample has ``n_drawn`` of the table's ``n_rows``; ``is_whole`` says that it is the entire
+    table. ``counts`` has the frequency of each value after the sample, and ``is_counted`` says
+    for each column whether these are all of its distinct values. If the table
     ``was_counted``, other columns have their most frequent values. ``targets`` has the sums of a
     target for each column, if there is one; their ``level`` is the position of a value among those
     with counts, or -1 for other values.
@@ -106,7 +106,7 @@ class StandIn(pd.DataFrame):
         columns = [_describe(summary, str(name), dtype, was_counted) for name, dtype in types]
         made = cls.of_columns(source.columns, columns, summary.n_rows)
         made.was_counted = was_counted
-        # The samples of other columns than numbers are made of their counts, in another order.
+        # Samples of non-numeric columns are rebuilt from counts, so their rows do not line up.
         made.is_whole = made.n_drawn == made.n_rows and all(
             column.values.dtype.kind in "biuf" and not np.isnan(summary.sampled(str(name))).all()
             for name, column in zip(source.columns, columns, strict=True)
@@ -145,14 +145,14 @@ class StandIn(pd.DataFrame):
         return made
 
     def rounded(self) -> StandIn:
-        """Return the stand-in of values that equal these up to rounding, so not as categories."""
+        """Return a copy marked as exact only up to rounding, so that encoders do not use it."""
         made = self.copy(deep=False)
         made.is_counted, made.was_counted = self.is_counted & False, False
         return made
 
     @property
     def has_moments(self) -> bool:
-        """Whether the counts of all columns of numbers stand for all rows."""
+        """Whether the counts of every numeric column cover all rows."""
         is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
         return bool(np.all(self.own_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
 
@@ -197,7 +197,7 @@ class StandIn(pd.DataFrame):
 def make_summariser(table: FrameEncoding, counts: bool) -> Any:
     """Return the function with which `sum_partitions` summarises a table for its stand-in.
 
-    If it ``counts``, it keeps the distinct values, also of numbers, and sums a target by them.
+    With ``counts``, it counts distinct values, even numeric ones, and sums the target for each.
     """
     return bind_form(partial(_summarise, table.columns, counts), table.form)
 

@@ -186,7 +186,7 @@ class TableSummary:
         n_in_text = sum(column.text.times[each] for each in {form, ISO})
         if not n_in_text:
             return column.times
-        # Times outside the range are encoded as the future, so it must cover all training rows.
+        # Times outside the range are extrapolated, so the range must cover all training rows.
         ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
         values = _join(self.sample[name], np.array(ends, _TEXT))
         times = read_times(_as_series(values), column.zone, form)

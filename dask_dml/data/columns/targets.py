@@ -39,7 +39,7 @@ def add_moments(sums: pd.DataFrame, at: NDArray[Any], size: int) -> list[NDArray
 
 
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
-    """Deal the rows of a partition out to groups, at random and stratified by their target.
+    """Assign the rows of a partition to random groups, stratified by the target.
 
     Neither the index nor the order of the rows matters: an index may follow the categories, and
     after a shuffle the order may differ each time that the partition is computed.

@@ -221,9 +221,9 @@ class CsvOptions:
     """The form of CSV files as far as the caller gives it; None is found out.
 
     ``levels`` are columns of categories and labels, which are no dates and never in doubt. Columns
-    ``as_text`` are not read for their types. ``known_decimals`` are the decimal marks of columns in
-    earlier files, for those whose values leave it open. With ``warns``, columns that are nearly
-    numbers are named.
+    ``as_text`` are not read for their types. ``known_decimals`` are the decimal marks seen in
+    training, which decide for ambiguous columns. With ``warns``, columns that are nearly numbers
+    are named.
     """
 
     sep: str | None = None
@@ -293,7 +293,7 @@ VERBATIM = ColumnType("str", frozenset())
 
 
 def keep_verbatim(chosen: ColumnType) -> ColumnType:
-    """Return the type of a column that is only passed through: text, unless integers equal it."""
+    """Return the type of a passed-through column: text, unless int64 reproduces it exactly."""
     return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
 
 
@@ -320,7 +320,7 @@ def choose_types(
     for name, summary in columns.items():
         found = _choose_type(summary, forms[name], marks, is_english)
         if isinstance(found, ColumnType) and not (name in levels and found.kind == "M"):
-            # Integers beside decimal commas will have points between thousands when they grow.
+            # In a file with decimal commas, larger integers will use points as thousands marks.
             usual = "," if has_commas and not are_commas_separators else ""
             notation = _describe_notation(summary, found, forms[name], usual)
             types[name] = replace(found, notation=notation)

@@ -52,7 +52,7 @@ _ParquetPart: TypeAlias = tuple[File, list[int], int]
 class OpenedTable(NamedTuple):
     """Files as a dask DataFrame, and a way to pass some of their columns through unchanged.
 
-    ``read_verbatim(part, columns)`` reads one of the ``parts``, which are those of the partitions.
+    ``read_verbatim(part, columns)`` reads one of the ``parts``; there is one for each partition.
     """
 
     frame: Any

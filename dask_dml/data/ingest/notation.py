@@ -23,9 +23,9 @@ ATTRIBUTE = "dask_dml.notation"
 class Notation:
     """The decimal mark of a column of numbers, or the format of a column of times.
 
-    The mark ``is_guess`` if three digits follow every point and comma, as in "250.000". With the
-    other mark, all values would then be ``factor`` times as large; it is None if only some would.
-    Times that were written with an offset (``has_offset``) have become those of UTC.
+    ``is_guess`` is True if three digits follow every point and comma, as in "250.000". With the
+    other mark, all values would be ``factor`` times as large; ``factor`` is None if only some
+    would. Times that were written with an offset (``has_offset``) were converted to UTC.
     """
 
     decimal: str = ""
@@ -47,7 +47,7 @@ def get_notations(table: Any) -> dict[str, Notation]:
     if is_dask_frame(table):  # a merge drops the attributes, but its inputs still have them
         frames = [table._meta]
         for source in (node for node in table.expr.walk() if not node.dependencies()):
-            with suppress(NotImplementedError):  # those of `from_delayed` are no frames
+            with suppress(NotImplementedError):  # the inputs of `from_delayed` are not frames
                 frames.append(source._meta)
     recorded = [frame.attrs.get(ATTRIBUTE) for frame in frames if is_frame(frame)]
     notations: dict[str, set[Notation]] = {}

@@ -34,7 +34,7 @@ _READERS: dict[Any, Any] = {
     )
     for reader in (ReadParquetFSSpec, ReadParquetPyarrowFS)
 }
-# Dask cannot pickle the state of this one by value.
+# Dask cannot pickle this reader by value, so it needs a global name.
 SettledReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
 
 
@@ -91,8 +91,8 @@ def _shuffle_parameter(node: Any) -> str | None:
 def count_partitions(frame: Any) -> int:
     """Return the number of partitions that a settled frame is computed in.
 
-    ``npartitions`` may be more than `repartition` can make. After a sort it also computes while it
-    holds a lock that the scheduler of a LocalCluster needs, which deadlocks in Python 3.11.
+    ``npartitions`` may overstate what `repartition` can produce. After a sort, it also computes
+    while holding a lock that a LocalCluster's scheduler needs, which deadlocks in Python 3.11.
     """
     return int(frame.optimize(fuse=False).npartitions)
 
@@ -106,7 +106,7 @@ def have_same_rows(frames: Sequence[Any]) -> bool:
     """Whether frames are sure to have the same rows once settled, even if computed separately.
 
     That holds for columns of one frame, unless it was shuffled: the optimiser may move a filter
-    past a sort, which then samples other borders for its partitions.
+    past a sort, which then samples different divisions.
     """
     sources = {}
     for frame in frames:
@@ -131,7 +131,7 @@ class _PerPartition(Expr):
 
 
 def per_partition(values: Sequence[Any]) -> Any:
-    """Return an argument of `map_partitions` that has another value in each partition.
+    """Return an argument of `map_partitions` that has a different value in each partition.
 
     Unlike ``partition_info``, it stays right if only some partitions are computed, as by ``head``.
     Unlike a second frame, it leaves the result aligned with what is derived from it.

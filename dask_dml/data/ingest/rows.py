@@ -173,8 +173,8 @@ def is_dask_frame(values: Any) -> bool:
 def settle_frames(*frames: Any) -> list[Any]:
     """Fix the partitions of dask frames; see `dask_dml.data.ingest.partitions`.
 
-    Whatever numbers or counts partitions needs this first. Results that users attach to their frame
-    are built on that frame instead, since Dask has to see that both are aligned.
+    Call this before numbering or counting partitions. Results that users attach to their frame are
+    built on the unsettled frame instead, since Dask has to see that both are aligned.
     """
     from dask_dml.data.ingest.partitions import settle
 
@@ -259,11 +259,11 @@ class FrameEncoding:
     The features have the names ``columns``. An encoded row takes ``row_nbytes``, which may be less
     than its shape says. ``lengths`` are the rows of the partitions, if they are known.
     ``stand_in`` is what a later transformer can learn from without reading the frame again; see
-    `dask_dml.data.columns.summaries`. ``dataset`` is the dataset of these rows, if there is one.
+    `dask_dml.data.columns.stand_ins`. ``dataset`` is the dataset of these rows, if there is one.
     ``has_codes`` says whether the blocks are `CategoricalBlock`.
     ``meta`` is a block without rows, if blocks are not dense matrices. A large ``form`` should be
     Delayed, so that it is sent once, and not with each partition. ``is_of_frame`` is False if the
-    user gave an array or files, of which ``frame`` was made.
+    user gave an array or files, from which ``frame`` was built.
     """
 
     frame: Any
@@ -417,7 +417,7 @@ class EncodedRows(LazyRows):
         Parameters
         ----------
         columns : sequence, optional
-            Names of the columns. By default, those of features, and 0, 1, ... for probabilities.
+            Column names. The default is the feature names, or 0, 1, ... for probabilities.
         """
         if not has_partitions(unwrap_array(self, "rows")):
             raise DataError(
@@ -506,7 +506,7 @@ def has_partitions(X: Any) -> bool:
 
 
 def is_of_frame(X: Any) -> bool:
-    """Whether rows are a dask frame of the user's, or what transformers have made of one."""
+    """Whether X is a dask frame that the user gave, or the result of transforming one."""
     return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
 
 
@@ -539,7 +539,7 @@ def compose_forms(first: Any, second: Any) -> Any:
 
 
 def bind_form(function: Callable[..., Any], form: Any) -> Any:
-    """Return a function with ``form`` as its next argument; it is Delayed if that is."""
+    """Bind ``form`` as the function's next argument; the result is Delayed if ``form`` is."""
     return (delayed(partial, pure=True) if isinstance(form, Delayed) else partial)(function, form)
 
 

@@ -128,7 +128,7 @@ class OwnedDataset(DatasetView):
 
 
 class TransformedRows(da.Array):
-    """Parties' rows after a transformer, which the next step of a pipeline takes as theirs again.
+    """Transformed rows of parties, marked so that the next pipeline step keeps them in place.
 
     ``joined`` is the `JoinedRows` that has these features.
     """

@@ -260,7 +260,7 @@ class Problem:
     def offsets(self) -> Array | None:
         """Means of the columns in units of the intercept's coordinate, shape (p,).
 
-        None if the columns are centred already, or if there is no free intercept to take them up.
+        None if the columns are centred already, or if there is no free intercept to absorb them.
         """
         if not self.fit_intercept or self.intercept_strength or self.center.any():
             return None
@@ -326,7 +326,7 @@ class WidthProblem(Problem):
 
     @property
     def offsets(self) -> None:
-        return None  # the last coordinate is no intercept
+        return None  # the last coordinate is not an intercept
 
     def start(self) -> Array:
         return np.append(super().start(), self.loss.width)

@@ -33,7 +33,7 @@ _MOST_SHUFFLED, _MOST_EFFECTS = 50, 8
 _LEAST_SHARE = 0.01
 # Points of a curve, and levels that are drawn.
 _MOST_POINTS, _MOST_LEVELS = 12, 8
-# Categories among which those with the strongest effects are chosen, and the predictions for that.
+# Limits on the categories that are screened for strong effects, and on the rows predicted for that.
 _MOST_CANDIDATES, _SCREENING_ROWS = 1_000, 6_000
 _N_FITS, _N_DRAWS = 20, 100
 # Fits of slow models end after some seconds; the spread of fewer than five says nothing.

@@ -146,7 +146,7 @@ def _without_place(step: Any) -> Any:
     for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
         if name in vars(found):
             setattr(found, name, value)
-    if "_schema" in vars(found):  # a partition, or a sample with one value, is no whole batch
+    if "_schema" in vars(found):  # a partition or a constant column is not a real batch
         found._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in found._schema.items()}
     if "runtime" in vars(found):
         found.runtime = Runtime(client="local")
