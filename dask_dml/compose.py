@@ -107,7 +107,9 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     def _csv_options(self) -> CsvOptions:
         own = super()._csv_options()
-        options = [own, *(get_csv_options(each) for _, each, _ in self.transformers_)]
+        # A branch without columns is not fitted.
+        used = self._iter(True, False, skip_drop=True, skip_empty_columns=True)
+        options = [own, *(get_csv_options(each) for _, each, *_ in used)]
         return CsvOptions(
             as_text=[name for each in options for name in each.as_text],
             known_decimals={n: mark for each in options for n, mark in each.known_decimals.items()},
@@ -124,7 +126,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         self._validate_params()
         self._validate_transformers()
         for name, transformer in self._named_branches():
-            if foreign := next(_foreign_steps(transformer), None):
+            if (foreign := next(_foreign_steps(transformer), None)) is not None:
                 raise IncompatibleError(
                     f"{type(foreign).__name__}, in the branch {name!r}, cannot learn dask data "
                     "within a ColumnTransformer: use a transformer of dask_dml, such as "

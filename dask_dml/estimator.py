@@ -9,15 +9,17 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from copy import copy, deepcopy
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from os import PathLike
 from pathlib import Path
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 import dask.array as da
 import numpy as np
 import pandas as pd
+from dask.base import is_dask_collection
 from sklearn.utils.validation import _check_feature_names, check_is_fitted
 
 from dask_dml.arrays import Array
@@ -186,6 +188,17 @@ class Estimator(Storable):
         from dask_dml.dashboard.model_page import write_report
 
         write_report(self, path, X, y, sample_weight)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The graph of a lazy attribute, such as `labels_`, holds training rows or futures.
+        state = super().__getstate__()
+        return {name: value for name, value in state.items() if not is_dask_collection(value)}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        # Unlike a pickle, a copy keeps lazy attributes.
+        copied = memo[id(self)] = copy(self)
+        vars(copied).update(deepcopy(vars(self), memo))
+        return copied
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

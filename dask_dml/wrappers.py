@@ -27,6 +27,7 @@ from sklearn.utils._set_output import _safe_set_output
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import _is_fitted, check_is_fitted
 
+from dask_dml.data.ingest.frames import are_table_files, open_for
 from dask_dml.data.ingest.rows import (
     align_row_chunks,
     as_predictions,
@@ -181,7 +182,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_is_fitted(model)
-        rows = _open_rows(X)
+        rows = _open_rows(open_for(model, X).frame if _are_files(X) else X)
         if not rows.is_lazy:
             return getattr(model, method)(X)
         blocks = open_blocks(rows.X)
@@ -197,7 +198,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
             frame = dd.from_dask_array(blocks) if frame is None else frame
             return frame.map_partitions(M.pipe, sent_once_if_large(apply), meta=none)
-        if is_of_frame(rows.X) and isinstance(none, np.ndarray) and none.ndim <= 2:
+        is_aligned = is_of_frame(rows.X) and not _are_files(X)
+        if is_aligned and isinstance(none, np.ndarray) and none.ndim <= 2:
             columns = pd.RangeIndex(none.shape[1]) if none.ndim == 2 else None
             mapped = map_frame(apply, blocks, none.dtype, columns)
             return as_predictions(mapped) if method == "predict" else mapped
@@ -364,10 +366,13 @@ class Incremental(ParallelPostFit):
         return replace(source, fewest_parts=0), classes
 
 
+def _are_files(X: Any) -> bool:
+    return isinstance(X, str | os.PathLike) and are_table_files(X)  # a list may have texts
+
+
 def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
     """Open rows of any kind; those of a dataset become arrays, with its target and weights."""
-    is_path = isinstance(X, str | os.PathLike)  # a list may have texts
-    rows = open_rows(X, y, sample_weight, reads_files=is_path)
+    rows = open_rows(X, y, sample_weight, reads_files=_are_files(X))
     dataset = getattr(rows.X, "dataset", None) if rows.dataset is None else rows.dataset
     if dataset is None:
         return rows
@@ -382,7 +387,9 @@ def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
 
 def _dataset_names(X: Any) -> list[str] | None:
     """Return the feature names if X is a dataset that has some, since its blocks have none."""
-    rows = open_rows(X, reads_files=isinstance(X, str | os.PathLike))
+    if _are_files(X):
+        return None
+    rows = open_rows(X)
     return None if rows.dataset is None else rows.names
 
 

@@ -46,7 +46,7 @@ from dask_dml.ensemble.base import TreeEstimator
 from dask_dml.errors import DataError, StoreExistsError
 from dask_dml.limits import n_cores
 from dask_dml.linear_model.base import OWN_SOLVERS
-from dask_dml.metrics import measure, score_rows
+from dask_dml.metrics import measure, score_rows, walk_steps
 from dask_dml.model_selection import train_test_split
 from dask_dml.persistence import load_model, save
 from dask_dml.preprocessing import TableVectorizer
@@ -432,10 +432,11 @@ def predict_command(
             f"--proba needs a classifier, {model} holds a {type(fitted).__name__}"
         )
     if on_mismatch is not None:
-        names = [name for name in fitted.get_params() if name.endswith("on_mismatch")]
-        if not names:
+        vectorizers = [step for step in walk_steps(fitted) if hasattr(step, "on_mismatch")]
+        if not vectorizers:
             raise click.UsageError(f"--on-mismatch needs a TableVectorizer, and {model} has none")
-        fitted.set_params(**dict.fromkeys(names, on_mismatch))
+        for vectorizer in vectorizers:
+            vectorizer.set_params(on_mismatch=on_mismatch)
     if out.exists() and not overwrite:
         raise StoreExistsError(f"{out} exists: use --overwrite or choose another name")
     use_cluster()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
-from copy import copy, deepcopy
 from dataclasses import field
 from functools import partial
 from numbers import Integral
@@ -151,17 +150,6 @@ class KMeans(
         """Return the inertia of some rows, times -1."""
         check_is_fitted(self)
         return -float(ask(self, Inertia(self.cluster_centers_), X, None, sample_weight))
-
-    def __getstate__(self) -> dict[str, Any]:
-        # The graph of lazy labels holds the training rows, or futures of a cluster.
-        state = super().__getstate__()
-        return {k: v for k, v in state.items() if k != "labels_" or isinstance(v, np.ndarray)}
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        # Unlike a pickle, a copy keeps lazy labels.
-        copied = memo[id(self)] = copy(self)
-        copied.__dict__.update(deepcopy(vars(self), memo))
-        return copied
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

@@ -100,6 +100,14 @@ def find_steps(model: Any) -> Iterator[Any]:
             yield from find_steps(step)
 
 
+def walk_steps(model: Any) -> Iterator[Any]:
+    """Yield the fitted steps of a model, and those in the branches of a `ColumnTransformer`."""
+    for step in find_steps(model):
+        yield step
+        for _, branch, _ in getattr(step, "transformers_", ()):
+            yield from walk_steps(branch)
+
+
 def compute_scores(model: Any, X: Any) -> Any:
     """Return predictions of a regressor, or scores of a classifier.
 

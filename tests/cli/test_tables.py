@@ -5,15 +5,20 @@ from __future__ import annotations
 from datetime import date
 from decimal import Decimal
 
+import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from sklearn.metrics import roc_auc_score
+from sklearn.pipeline import make_pipeline
 from support.commands import call, call_json
 
 import dask_dml as dml
+from dask_dml.compose import make_column_transformer
+from dask_dml.linear_model import Ridge
+from dask_dml.preprocessing import TableVectorizer
 
 N_ROWS = 2_000
 
@@ -127,6 +132,22 @@ def test_a_mismatch_is_one_warning_or_an_error_without_a_file(freight, tmp_path)
     assert "'kind': only unseen" in call(*line, "--on-mismatch", "raise", status=1).stderr
     assert not (tmp_path / "out.csv").exists()
     assert call(*line).stderr.count("'kind': only unseen") == 1
+
+
+@pytest.mark.filterwarnings("default")
+def test_a_vectorizer_in_a_branch_follows_the_options_of_its_model(tmp_path):
+    table = pd.DataFrame({"kind": ["a", "b"] * 50, "km": np.linspace(0.0, 1.0, 100)})
+    vectorizer = TableVectorizer(on_mismatch="raise")
+    columns = make_column_transformer((vectorizer, ["kind", "km"]), (TableVectorizer(), []))
+    model = make_pipeline(columns, Ridge()).fit(table, table["km"])
+    # A partition without categories is not a batch without them.
+    gappy = dd.from_pandas(table.assign(kind=table["kind"].where(table["km"] < 0.5)), npartitions=2)
+    dml.write_report(model, tmp_path / "report.html", gappy, gappy["km"])
+    dml.save(model, tmp_path / "model")
+    table.assign(kind="NEW").to_csv(tmp_path / "new.csv", index=False)
+    line = "predict", tmp_path / "model", tmp_path / "new.csv", "--out", tmp_path / "out.csv"
+    call(*line, status=1)
+    assert "only unseen" in call(*line, "--on-mismatch", "warn").stderr
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])

@@ -19,7 +19,7 @@ import dask_dml as dml
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingClassifier
-from dask_dml.linear_model import LogisticRegression
+from dask_dml.linear_model import HuberRegressor, LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
@@ -29,6 +29,7 @@ Y = (X[:, 0] + np.random.default_rng(1).normal(size=400) > 0).astype(int)
 MODELS = {
     "k-means": lambda runtime: make_pipeline(PCA(2, runtime=runtime), KMeans(2, runtime=runtime)),
     "bayes": lambda runtime: make_pipeline(StandardScaler(), GaussianNB(runtime=runtime)),
+    "huber": lambda runtime: HuberRegressor(runtime=runtime),
     "search": lambda runtime: GridSearchCV(LogisticRegression(runtime=runtime), {"C": [1.0]}, cv=2),
     "trees": lambda runtime: HistGradientBoostingClassifier(max_iter=2, runtime=runtime),
 }

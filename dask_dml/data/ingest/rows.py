@@ -460,7 +460,7 @@ def as_predictions(rows: Any) -> Any:
         return rows
     from dask_dml.data.ingest.predictions import PredictedSeries
 
-    frame, dtype = rows.encoding.frame, "str" if rows.dtype.kind in "OU" else rows.dtype
+    frame, dtype = rows.encoding.frame, "str" if rows.dtype.kind == "U" else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
     series = frame.map_partitions(_as_series, rows.encoding.form, dtype, meta=meta, token="predict")
     return PredictedSeries(series, rows)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import call
@@ -52,6 +52,7 @@ from dask_dml.metrics import (
     find_steps,
     flatten_labels,
     score_rows,
+    walk_steps,
 )
 from dask_dml.report.metrics import find_answers, is_known_class, unknown_classes_error
 from dask_dml.rows import Rows, open_rows, open_with_target
@@ -142,12 +143,13 @@ class FittedSteps:
 
 def _without_place(step: Any) -> Any:
     """Return a copy that can be sent to workers, and fits in its process."""
-    found = copy(step)
+    found = deepcopy(step) if hasattr(step, "transformers_") else copy(step)
     for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
         if name in vars(found):
             setattr(found, name, value)
-    if "_schema" in vars(found):  # a partition or a constant column is not a real batch
-        found._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in found._schema.items()}
+    for each in walk_steps(found):
+        if hasattr(each, "_schema"):  # a partition or a constant column is not a real batch
+            each._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in each._schema.items()}
     if "runtime" in vars(found):
         found.runtime = Runtime(client="local")
     return found
