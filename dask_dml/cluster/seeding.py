@@ -31,8 +31,8 @@ from dask_dml.cluster.solving import (
     TakenRows,
     choose_origin,
     dense,
-    join_rows,
     measure_distances2,
+    stack_mixed_rows,
 )
 from dask_dml.engine.query import MIN_GROUP_ROWS, Query
 from dask_dml.engine.solver import CONVERGED, Solver, State
@@ -209,7 +209,7 @@ class Seeding(Solver[SeedingState]):
         return RowsFarAway(self._seeds(state, n_draws), n_rows, seed, self._row_chunks)
 
     def tell(self, state: SeedingState, query: Query[TakenRows], answer: TakenRows) -> SeedingState:
-        rows = join_rows([state.sample.rows(self._n_features), answer.rows])
+        rows = stack_mixed_rows([state.sample.rows(self._n_features), answer.rows])
         n_new, starts = len(answer.keys), self._starts
         state = replace(
             state,

@@ -35,7 +35,7 @@ def dense(rows: Any) -> Array:
     return np.asarray(rows if isinstance(rows, np.ndarray) else rows.toarray(), np.float64)
 
 
-def join_rows(parts: Sequence[Any]) -> Any:
+def stack_mixed_rows(parts: Sequence[Any]) -> Any:
     """Stack rows; the result is sparse if any of them are."""
     is_dense = all(isinstance(part, np.ndarray) for part in parts)
     return stack_rows(parts if is_dense else [*map(as_csr, parts)])
@@ -168,7 +168,7 @@ class TakenRows:
     def __add__(self, other: Self) -> Self:
         keys = np.concatenate([self.keys, other.keys])
         best = np.argsort(-keys, kind="stable")[: self.n_rows]
-        rows = join_rows([self.rows, other.rows])[best]
+        rows = stack_mixed_rows([self.rows, other.rows])[best]
         weight = np.concatenate([self.weight, other.weight])[best]
         return type(self)(self.n_rows, keys[best], rows, weight, self.total + other.total)
 

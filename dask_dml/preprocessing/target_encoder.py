@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml.data.columns.stand_ins import Column, StandIn
+from dask_dml.data.columns.stand_ins import ColumnValues, StandIn
 from dask_dml.data.columns.targets import (
     GROUP_COLUMN,
     MOST_LABELS,
@@ -209,7 +209,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             sums, counts = by_category[j], np.zeros(values.shape)
             at = sums["group"] % len(encoders), sums["category"].where(sums["is_known"], -1)
             np.add.at(counts, at, sums["n"])
-            columns.append(Column.of_counts(values.ravel(), counts.ravel(), X.n_drawn))
+            columns.append(ColumnValues.of_counts(values.ravel(), counts.ravel(), X.n_drawn))
         return StandIn.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:

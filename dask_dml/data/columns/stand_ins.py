@@ -26,7 +26,7 @@ from dask_dml.errors import DataError
 from dask_dml.matrix.statistics import ColumnStatistics
 
 
-class Column(NamedTuple):
+class ColumnValues(NamedTuple):
     """One column of a `StandIn`."""
 
     values: NDArray[Any]
@@ -35,7 +35,9 @@ class Column(NamedTuple):
     sample: NDArray[Any]
 
     @classmethod
-    def of_counts(cls, values: NDArray[Any], counts: NDArray[np.float64], n_drawn: int) -> Column:
+    def of_counts(
+        cls, values: NDArray[Any], counts: NDArray[np.float64], n_drawn: int
+    ) -> ColumnValues:
         """Describe a column by all of its distinct numbers."""
         order = np.argsort(values, kind="stable")
         order = order[counts[order] > 0]
@@ -70,7 +72,9 @@ class StandIn(pd.DataFrame):
         return StandIn
 
     @classmethod
-    def of_columns(cls, names: pd.Index[Any], columns: Sequence[Column], n_rows: int) -> StandIn:
+    def of_columns(
+        cls, names: pd.Index[Any], columns: Sequence[ColumnValues], n_rows: int
+    ) -> StandIn:
         """Put columns side by side; their samples have the same length."""
         n_values = max(len(column.values) for column in columns)
         values, counts = {}, {}
@@ -89,7 +93,7 @@ class StandIn(pd.DataFrame):
     @classmethod
     def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> StandIn:
         """Return the stand-in of a small table of numbers."""
-        columns = [Column(values, np.ones(len(rows)), True, values) for values in rows.T]
+        columns = [ColumnValues(values, np.ones(len(rows)), True, values) for values in rows.T]
         made = cls.of_columns(names, columns, len(rows))
         made.is_whole = True
         return made
@@ -128,7 +132,7 @@ class StandIn(pd.DataFrame):
                 ranks = np.linspace(0, part.n_drawn - 1, n_drawn).round().astype(np.intp)
                 sample = np.sort(sample, axis=0)[ranks]
             counts = part.own_counts.to_numpy()
-            columns += [*map(Column, values.T, counts.T, part.own_is_counted, sample.T)]
+            columns += [*map(ColumnValues, values.T, counts.T, part.own_is_counted, sample.T)]
         made = cls.of_columns(names, columns, parts[0].n_rows)
         made.is_whole = all(part.is_whole for part in parts)
         return made
@@ -212,7 +216,7 @@ def _summarise(
     )
 
 
-def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> Column:
+def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> ColumnValues:
     """Choose the values that stand in for a column."""
     column, drawn = summary.columns[name], summary.sampled(name)
     n_known = summary.n_rows - column.n_missing
@@ -246,7 +250,7 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
     else:
         sample[np.nanargmin(sample)] = np.nanmin(values)
         sample[np.nanargmax(sample)] = np.nanmax(values)
-    return Column(values, counts, is_counted, sample)
+    return ColumnValues(values, counts, is_counted, sample)
 
 
 def _points(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
