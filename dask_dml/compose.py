@@ -20,6 +20,7 @@ from sklearn.utils.validation import validate_data
 from dask_dml.containers import in_container, names_out
 from dask_dml.data.columns.branches import (
     Features,
+    has_integers,
     has_other_values,
     join_features,
     stack_codes,
@@ -268,7 +269,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             block = stack_codes(Xs)
             return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
         frames = [*filter(is_frame, Xs)]
-        if not self.sparse_output_ and any(map(has_other_values, frames)):
+        if not self.sparse_output_ and any(has_other_values(X) or has_integers(X) for X in frames):
             return stack_frames(Xs, frames[0].index, self._names_out)
         Xs = [X.to_csr() if isinstance(X, CategoricalBlock) else X for X in Xs]
         return super()._hstack(Xs, n_samples=n_samples)

@@ -207,3 +207,22 @@ def test_cross_fitted_branches_keep_their_rows_if_dask_fuses_files(is_lazy, tmp_
     rows = columns.fit_transform(frame, frame["y"] if is_lazy else table["y"]).compute().to_numpy()
     np.testing.assert_array_equal(rows[:, 1], table["row"])
     assert abs(np.corrcoef(rows[:, 0], table["y"])[0, 1]) < 0.2
+
+
+def test_integers_that_are_passed_through_keep_all_their_digits():
+    table = pd.DataFrame({"a": np.arange(8.0), "id": np.arange(8) + 2**60 + 1})
+    columns = make_column_transformer((StandardScaler(), ["a"]), remainder="passthrough")
+    lazy = columns.fit_transform(dd.from_pandas(table, npartitions=2)).compute()
+    for features in (lazy, columns.fit_transform(table)):
+        assert features["remainder__id"].tolist() == table["id"].tolist()
+
+
+def test_a_vectorizer_in_a_branch_takes_arrays_in_memory_and_lazy_ones():
+    X = np.random.default_rng(0).normal(size=(40, 3))
+    lazy, columns = (
+        da.from_array(X, chunks=20),
+        make_column_transformer((TableVectorizer(), [1, 2])),
+    )
+    expected = np.asarray(clone(columns).fit_transform(X))
+    np.testing.assert_allclose(clone(columns).fit(lazy).transform(X), expected, atol=1e-6)
+    np.testing.assert_allclose(clone(columns).fit(X).transform(lazy), expected, atol=1e-6)

@@ -232,12 +232,7 @@ def take_partitions(
         positions = [own - start for own, start in zip(wanted, starts, strict=False)]
         if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
             # Rows stay in their partitions, so that Dask can fuse this with reading them.
-            return frame.map_partitions(
-                _take_positions,
-                per_partition(positions),
-                meta=frame._meta,
-                clear_divisions=True,
-            )
+            return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
     parts = frame.to_delayed()
     take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
     gathered = []

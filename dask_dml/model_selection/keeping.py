@@ -29,6 +29,7 @@ from dask_dml.data.ingest.rows import (
     settle_frames,
     unchanged,
     unwrap_array,
+    warn_of_order,
 )
 from dask_dml.data.source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml.data.storage.drafts import load_arrays, save_arrays
@@ -72,6 +73,7 @@ def keep_rows(X: Any, *beside: Any) -> Iterator[list[Any]]:
 
 
 def _keep(given: list[Any], files: ExitStack) -> list[Any]:
+    warn_of_order(*given)
     opened = [settle_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in given]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
     # Without optimisation, what the graphs share is computed once.

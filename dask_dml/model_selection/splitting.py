@@ -34,6 +34,7 @@ from dask_dml.data.ingest.rows import (
     lazy_arrays,
     settle_frames,
     unwrap_array,
+    warn_of_order,
 )
 from dask_dml.data.selection import take_partitions
 from dask_dml.data.workers import run
@@ -119,6 +120,7 @@ def train_test_split(
     if has_fractions and _are_partitioned_alike([*opened, *([] if key is None else [key])]):
         seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
         return _split_frames(opened, rule, key, _fill_in_shares(test_size, train_size), seed)
+    warn_of_order(*opened, key)
     sizes = {"test_size": test_size, "train_size": train_size}
     if any(isinstance(array, da.Array) for array in opened):  # predictions will be arrays too
         opened = [_as_array(array) for array in opened]
@@ -133,8 +135,9 @@ def train_test_split(
     # Lazy rows stay in their chunks, and everything else follows their order.
     ends = np.cumsum(next((own for own in lengths if own is not None), [n_rows]))
     chunked = [_group_by_chunk(part, ends) for part in parts]
+    # Frames of several sources may differ in their divisions, and Dask would align them by these.
     return [
-        take_partitions(array, own or (), rows, row_chunks)
+        take_partitions(array, own or (), rows, row_chunks).clear_divisions()
         if is_dask_frame(array)
         else _take(given, array, rows)
         for given, array, own in zip(arrays, opened, lengths, strict=True)
@@ -300,7 +303,6 @@ def _split_frames(
             *beside,
             is_test=is_test,
             meta=frame._meta,
-            clear_divisions=split.shuffles,
         )
         for frame in given[: len(frames)]
         for is_test in (False, True)
@@ -343,10 +345,6 @@ class _PartitionSplit:
     edges: Any
     seed: int
 
-    @property
-    def shuffles(self) -> bool:
-        return self.rule not in ("position", "time")
-
     def select(self, part: Any, start: int, *beside: Any, is_test: bool) -> Any:
         """Select the training or the test rows of a partition.
 
@@ -373,7 +371,7 @@ class _PartitionSplit:
             values = _spread(labels, generator)
             is_taken = values < high if is_test else values >= low
         rows = np.flatnonzero(is_taken)
-        return part.iloc[generator.permutation(rows) if self.shuffles else rows]
+        return part.iloc[rows if self.rule in ("position", "time") else generator.permutation(rows)]
 
 
 def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray[np.float64]:

@@ -216,10 +216,22 @@ class TableVectorizer(RowTransformer, BaseEstimator):
                 f"X has {table.shape[1]} features, but TableVectorizer is expecting "
                 f"{self.n_features_in_} features as input: give it the columns of the fit, in order"
             )
+        if not hasattr(self, "feature_names_in_") and hasattr(table, "columns"):
+            table = self._name_by_position(table)
         check = BatchCheck(self._schema, self.on_mismatch == "raise")
         if notations := get_notations(X):
             table, check = reconcile(table, notations, self._encoder, check)
         return encode_table(self._encoder, table, check, known_lengths(X))
+
+    def _name_by_position(self, table: Any) -> Any:
+        """Give unnamed columns the labels that they had in the fit: numbers, or x0, x1, ..."""
+        names = [each.column for each in self._choices]
+        given = [*map(str, table.columns)]
+        is_default = default_names(len(names)) in (names, given)
+        is_unnamed = all(name.removeprefix("x").isdigit() for name in given)
+        if is_default and is_unnamed and len(given) == len(names) and {*given} != {*names}:
+            return table.rename(columns=dict(zip(table.columns, names, strict=True)))
+        return table
 
     def _csv_options(self) -> CsvOptions:
         """Return the options with which CSV files are read as in training."""

@@ -242,3 +242,11 @@ def test_a_partition_has_the_same_rows_if_it_is_computed_alone(orders):
     _, test = train_test_split(dd.from_pandas(orders, npartitions=4), random_state=0)
     alone = pd.concat([test.partitions[number].compute() for number in range(4)])
     pd.testing.assert_frame_equal(alone, test.compute())
+
+
+def test_a_column_of_the_test_rows_is_attached_to_the_whole_frame(orders):
+    frame = dd.from_pandas(orders, npartitions=4)
+    _, test = train_test_split(frame, random_state=0)
+    known = frame.assign(tested=test["number"]).compute().dropna()
+    assert len(known) == len(test)
+    assert (known["tested"] == known["number"]).all()

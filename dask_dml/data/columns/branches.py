@@ -83,6 +83,11 @@ def has_other_values(block: Any) -> bool:
     return any(getattr(dtype, "kind", "") == "O" or non_numeric_kind(dtype) for dtype in dtypes)
 
 
+def has_integers(block: Any) -> bool:
+    """Whether a block is a DataFrame with integers, such as ids, that floats could round."""
+    return isinstance(block, pd.DataFrame) and any(dtype.kind in "iu" for dtype in block.dtypes)
+
+
 def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.DataFrame:
     """Put blocks side by side in a DataFrame, whose columns keep their types."""
     frames = [
@@ -145,10 +150,13 @@ def join_features(
     if any(isinstance(form, Delayed) for form in forms):
         forms = delayed(forms, pure=True)
     columns = [frame.columns for frame in frames]
-    if layout == "dense" and any(map(has_other_values, metas)):
+    typed = None
+    if layout == "dense" and any(has_other_values(each) or has_integers(each) for each in metas):
         form = bind_form(partial(_as_table, columns, names), forms)
         meta = stack_frames(metas, joined._meta.index, names)
-        return joined.map_partitions(_call, form, meta=meta, enforce_metadata=False)
+        typed = joined.map_partitions(_call, form, meta=meta, enforce_metadata=False)
+        if any(map(has_other_values, metas)):
+            return typed
     for meta in metas:
         if isinstance(meta, pd.DataFrame):
             check_numeric(meta)
@@ -170,7 +178,9 @@ def join_features(
         has_codes=layout == "codes",
         meta=meta if issparse(meta) else None,
     )
-    return EncodedRows.of_frame(encoding)
+    rows = EncodedRows.of_frame(encoding)
+    rows.typed_frame = typed
+    return rows
 
 
 def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:

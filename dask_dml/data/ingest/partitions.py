@@ -17,7 +17,10 @@ from typing import Any
 import dask.dataframe as dd
 import numpy as np
 from dask._collections import new_collection
+from dask.dataframe.dask_expr._categorical import Categorize
 from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, are_co_aligned
+from dask.dataframe.dask_expr._merge import Merge
+from dask.dataframe.dask_expr._reductions import DropDuplicates
 from dask.dataframe.dask_expr._repartition import Repartition
 from dask.dataframe.dask_expr._shuffle import ShuffleBase
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
@@ -46,7 +49,7 @@ def settle(*frames: Any) -> list[Any]:
     """
     together: Any = dd.map_partitions(_first, *frames, meta=frames[0]._meta).expr
     nodes = [*together.walk()]
-    if not any(type(n) in _READERS or _shuffle_parameter(n) or _is_cut_by_size(n) for n in nodes):
+    if not any(map(_needs_settling, nodes)):
         return [*frames]
     if any(type(node) is ReadParquetPyarrowFS for node in nodes):
         together = together.simplify()  # gives this reader its filters, once for all frames
@@ -59,10 +62,19 @@ def _first(*partitions: Any) -> Any:
     return partitions[0]
 
 
+def _needs_settling(node: Any) -> bool:
+    is_replaced = type(node) in _READERS or _is_cut_by_size(node) or type(node) is Categorize
+    return is_replaced or _shuffle_parameter(node) is not None
+
+
 def _settle_expression(node: Any, settled: dict[str, Any]) -> Any:
     if _is_cut_by_size(node):
         # Sizes depend on the selected columns, and measuring those of all would read them all.
         return _settle_expression(node.frame, settled)
+    if type(node) is Categorize and node.operand("index") is None:
+        # Dask's optimiser fails if two selections of columns share this expression.
+        dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
+        return _settle_expression(node.frame.astype(dtypes), settled)
     if node._name not in settled:
         operands = [
             _settle_expression(each, settled) if isinstance(each, Expr) else each
@@ -95,6 +107,24 @@ def count_partitions(frame: Any) -> int:
     while holding a lock that a LocalCluster's scheduler needs, which deadlocks in Python 3.11.
     """
     return int(frame.optimize(fuse=False).npartitions)
+
+
+def has_arbitrary_order(frame: Any) -> bool:
+    """Whether Dask shuffles the rows of a frame, so that their order depends on the computation."""
+    nodes = [frame.expr]
+    seen = set()
+    while nodes:
+        node = nodes.pop()
+        inputs = node.dependencies()
+        if node._name in seen or any(type(each) is _PerPartition for each in inputs):
+            continue  # the result of a split is settled
+        seen.add(node._name)
+        if isinstance(node, ShuffleBase | DropDuplicates):
+            return True
+        if isinstance(node, Merge) and min(count_partitions(each) for each in inputs) > 1:
+            return True
+        nodes += inputs
+    return False
 
 
 def share_source(frames: Sequence[Any]) -> bool:

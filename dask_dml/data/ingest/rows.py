@@ -181,6 +181,25 @@ def settle_frames(*frames: Any) -> list[Any]:
     return settle(*frames)
 
 
+def warn_of_order(*given: Any) -> None:
+    """Warn if values in memory are paired by position with a frame whose order is arbitrary."""
+    frames = [
+        v.encoding.frame if isinstance(v, EncodedRows) else v for v in given if has_partitions(v)
+    ]
+    if not frames or all(is_dask_collection(v) or v is None or isinstance(v, Real) for v in given):
+        return
+    from dask_dml.data.ingest.partitions import has_arbitrary_order
+
+    if any(map(has_arbitrary_order, frames)):
+        warnings.warn(
+            "values in memory are paired by position with a dask frame whose rows were shuffled, "
+            "by a merge for example. Their order can differ in each computation, so rows may get "
+            "the wrong values: pass lazy columns of the same frame, or persist it first",
+            UserWarning,
+            stacklevel=4,
+        )
+
+
 def delayed_partitions(frame: Any) -> list[Delayed]:
     """Return the settled partitions of a dask frame."""
     partitions: list[Delayed] = settle_frames(frame)[0].to_delayed()
@@ -378,6 +397,7 @@ class EncodedRows(LazyRows):
     encoding: FrameEncoding
     encoded_name: str
     is_persisted: bool = False
+    typed_frame: Any = None  # the same rows as a dask DataFrame, if some columns are integers
 
     @classmethod
     def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
@@ -426,7 +446,11 @@ class EncodedRows(LazyRows):
             )
         frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
-        made = frame.map_partitions(as_frame, self.encoding.form, columns, meta=meta)
+        if self.typed_frame is None:
+            made = frame.map_partitions(as_frame, self.encoding.form, columns, meta=meta)
+        else:
+            made = self.typed_frame.copy()
+            made.columns = columns
         if self.ndim == 2:
             made._transformed = made._name, self  # `unwrap_array` takes these rows out again
         return made
@@ -582,6 +606,7 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
     features and becomes a matrix of numbers; DataError names columns whose types are not numeric.
     None is left out. Chunks of frames have unknown sizes.
     """
+    warn_of_order(*given.values())
     arrays: dict[str, da.Array] = {}
     frames: dict[str, _Partitions] = {}
     scalars: dict[str, Real] = {}
@@ -838,6 +863,7 @@ def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
     Lazy values are computed together. None is left out.
     """
     given = {name: unwrap_array(v, name) for name, v in given.items() if v is not None}
+    warn_of_order(*given.values())
     lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
     whole = {name: a if a.ndim == 1 else a.rechunk({1: -1}) for name, a in lazy.items()}
     chunks = [blocks.ravel().tolist() for blocks in delayed_chunks(*whole.values())]

@@ -77,3 +77,18 @@ def test_only_the_columns_in_use_are_read(folder, monkeypatch):
     vectorizer = TableVectorizer().fit(X)
     Ridge().fit(vectorizer.transform(X), y).predict(vectorizer.transform(frame)).compute()
     assert columns == {"a", "b", "y"}
+
+
+def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
+    frame, keys = dd.read_parquet(folder), pd.DataFrame({"key": range(7)})
+    merged = frame.merge(dd.from_pandas(keys, npartitions=3), on="key")
+    with pytest.warns(UserWarning, match="rows were shuffled"):
+        Ridge().fit(merged[["a"]], np.zeros(400))
+    for fixed in (frame.merge(keys, on="key"), merged.persist(), train_test_split(merged)[0]):
+        Ridge().fit(fixed[["a"]], fixed["y"].compute())
+
+
+def test_a_frame_with_known_categories_is_fitted(folder):
+    frame = dd.read_parquet(folder).categorize(["key"])
+    features = TableVectorizer().fit_transform(frame[["a", "key"]])
+    assert Ridge().fit(features, frame["a"]).score(features, frame["a"]) > 0.99
