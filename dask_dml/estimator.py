@@ -197,7 +197,7 @@ class Estimator(Storable):
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         # Unlike a pickle, a copy keeps lazy attributes.
         copied = memo[id(self)] = copy(self)
-        vars(copied).update(deepcopy(vars(self), memo))
+        copied.__dict__.update(deepcopy(vars(self), memo))
         return copied
 
     def __sklearn_tags__(self) -> Any:
