@@ -95,6 +95,10 @@ class Counting:
     row_chunks = CHUNKS
     block_nbytes = tuple(8.0 * P * n for n in CHUNKS)
 
+    @property
+    def columns(self):
+        return self.inner.columns
+
     def loaders(self):
         return [
             lambda number=number, load=load: self._load(number, load)

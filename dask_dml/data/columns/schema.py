@@ -97,7 +97,11 @@ def _learn_column(
     n_rare = n_rows - n_missing - sum(column.levels[each] for each in levels)
     schema = ColumnSchema(n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess)
     if isinstance(encoder, NumberEncoder):
-        return replace(schema, is_duration=encoder.form == DURATION)
+        is_duration = encoder.form == DURATION
+        has_both = column.type == "mixed" or (
+            is_duration and _has_bare_numbers([*column.text.known])
+        )
+        return replace(schema, is_duration=None if has_both else is_duration)
     if isinstance(encoder, TimeEncoder) and encoder.zone is None:
         offsets = {texts.has_offset(each) for each in column.text.known if _is_time(each)}
         offsets = offsets or {notation.has_offset}
