@@ -209,7 +209,9 @@ class LevelEncoder:
         counts = Counter(plain)
         of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
         missing = self._codes.get(MISSING, self._codes.get(OTHER, NO_CATEGORY))
-        return dict.fromkeys(MISSING_MARKS, missing) | of_plain | self._codes
+        # Summaries count booleans as numbers.
+        flags = {str(bool(n)): of_plain[str(n)] for n in (0, 1) if str(n) in of_plain}
+        return dict.fromkeys(MISSING_MARKS, missing) | flags | of_plain | self._codes
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
         other = self._codes.get(OTHER, NO_CATEGORY)
