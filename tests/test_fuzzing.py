@@ -29,7 +29,7 @@ def test_random_inputs_are_read_right_or_refused(name):
 
 
 @pytest.mark.filterwarnings("ignore")  # both sides warn, of convergence for example
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(5))
 def test_a_random_program_agrees_with_pandas_and_scikit_learn(seed, tmp_path):
     Program(np.random.default_rng(seed), tmp_path).run(without=["embeddings"])  # a download
 

@@ -4,7 +4,7 @@ python tests/fuzzing/run.py NAME [--seconds 600] [--seed 0]
 
 NAME is a module beside this file. Its function ``attempt(random, folder)`` makes one attempt with
 a random generator, in an empty folder. An exception is a failure, such as an AssertionError. So is
-an attempt that does not end within a minute.
+an attempt that does not end within three minutes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-LIMIT_S = 60
+LIMIT_S = 180  # the first fit of each kind compiles
 
 
 def is_right(attempt, seed: int) -> bool:

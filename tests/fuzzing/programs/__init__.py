@@ -25,7 +25,7 @@ import dask_dml as dml
 
 from . import catalogue
 from .catalogue import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together
-from .tables import NUMBERS, OPERATIONS, SOURCES, choose, choose_operations, make_table
+from .tables import IN_PROCESS_ONLY, NUMBERS, OPERATIONS, SOURCES, choose, make_table
 
 SPLITS = {
     "at random": {},
@@ -49,10 +49,10 @@ def start_cluster() -> LocalCluster:
 
 def attempt(random, folder) -> None:
     with ExitStack() as place:
-        if random.random() < 0.25:
+        if is_on_cluster := random.random() < 0.25:
             place.enter_context(Client(start_cluster()))
             place.enter_context(dask.config.set({"dml.small-bytes": 0}))
-        Program(random, folder).run()
+        Program(random, folder).run(without=IN_PROCESS_ONLY if is_on_cluster else ())
 
 
 class Program:
@@ -84,7 +84,9 @@ class Program:
         table = make_table(self.random)
         (self.folder / "table").mkdir()
         frame = SOURCES[self.pick("source", SOURCES)](table, self.random, self.folder / "table")
-        for name in self.fixed.get("operations", choose_operations(self.random)):
+        names = [name for name in OPERATIONS if name not in self.fixed.get("without", ())]
+        names = self.random.permutation(names)[: self.random.integers(4)].tolist()
+        for name in self.fixed.get("operations", names):
             self.steps.append(name)
             frame, table = OPERATIONS[name](frame), OPERATIONS[name](table)
         self.frame, self.table = frame, table.set_index("id", drop=False)

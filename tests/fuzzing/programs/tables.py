@@ -137,12 +137,6 @@ OPERATIONS = {
     "shuffle": _lazily(lambda f: f.shuffle("store")),
     "persist": _lazily(lambda f: f.persist()),
 }
-# Dask computes while it plans these. If another operation asks for their partitions, Dask itself
-# deadlocks with a LocalCluster on Python 3.11, so they come last.
-LAST_OPERATIONS = ("partitions by size", "sort_values", "set_index")
-
-
-def choose_operations(random) -> list[str]:
-    names = random.permutation([*OPERATIONS])[: random.integers(4)].tolist()
-    last = [name for name in names if name in LAST_OPERATIONS]
-    return [name for name in names if name not in last] + last[:1]
+# Dask computes while it plans these. With a LocalCluster on Python 3.11, its own `compute` then
+# often deadlocks: the client holds the lock of a cached property that the scheduler needs.
+IN_PROCESS_ONLY = ("partitions by size", "sort_values", "set_index")
