@@ -15,7 +15,7 @@ X, y = make_classification(
 X_train, X_test, y_train, y_test = train_test_split(X, y, test_size=0.2, random_state=0)
 
 params = {"alpha": loguniform(1e-5, 1e0), "average": [True, False], "l1_ratio": np.linspace(0, 1)}
-clf = SGDClassifier(penalty="elasticnet", random_state=0)
+clf = SGDClassifier(penalty="elasticnet", tol=1e-5, n_iter_no_change=20, random_state=0)
 search = HyperbandSearchCV(clf, params, max_iter=9, random_state=0)
 search.fit(X_train, y_train, classes=[0, 1])
 print(search.best_params_)

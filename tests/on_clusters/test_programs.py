@@ -13,7 +13,7 @@ from fuzzing.programs import Program
     [
         {"operations": ["filter"], "model": "boosted classifier", "features": "table for trees"},
         {"operations": ["merge with dask"], "model": "Ridge", "features": "target means"},
-        {"operations": ["concat", "set_index"], "model": "Lasso", "features": "PCA"},
+        {"operations": ["concat", "shuffle"], "model": "Lasso", "features": "PCA"},
     ],
     ids=lambda choices: choices["model"],
 )
