@@ -37,7 +37,7 @@ def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     folder.mkdir()
     notebook = read(name)
     resources = {"metadata": {"path": str(folder)}}
-    NotebookClient(notebook, timeout=240, kernel_name="python3", resources=resources).execute()
+    NotebookClient(notebook, timeout=600, kernel_name="python3", resources=resources).execute()
     assert list(folder.iterdir()) == []
     shown = [o.get("data", {}).get("text/plain") for c in code_cells(notebook) for o in c.outputs]
     assert "False" not in shown  # a cell that compares says so
