@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import pickle
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -18,7 +19,7 @@ from dask_dml.data.dataset import Dataset, open_dataset
 from dask_dml.data.owners.dataset import owned_workers
 from dask_dml.data.owners.joining import Site
 from dask_dml.data.storage.places import find_place, is_process_local
-from dask_dml.data.workers import PATIENCE_S
+from dask_dml.data.workers import PATIENCE_S, packed_function
 from dask_dml.engine.transport.client import REFUSALS
 from dask_dml.engine.workers.worker_registry import WorkerRegistry, claim_cluster
 from dask_dml.errors import DaskDMLError, StoreError
@@ -87,6 +88,9 @@ class OwnedWorkers(Site):
                 f"its workers cannot read it: give a path or a URL that they reach"
             )
         opened, shown = {}, without_secrets(store)
+        # A new worker may still be importing this package in another thread. Importing Zarr at the
+        # same time could get a module that is not complete, so this waits for that thread.
+        self._ask(self._workers[owner], pickle.loads, packed_function(int))
         answers = self._ask(self._workers[owner], open_dataset, store, storage_options)
         for address, answer in answers.items():
             if not isinstance(answer, Dataset):
