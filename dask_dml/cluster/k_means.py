@@ -50,7 +50,8 @@ class KMeans(
         which clusters a sample enriched with distant rows. "random" picks rows from a sample. A
         callable is called as ``init(sample, n_clusters, random_state)`` and returns the centres.
     n_init : int or "auto"
-        Number of starts on that sample, the best of which goes on with all rows; "auto" is 10.
+        Number of starts on that sample, the best of which goes on with all rows. "auto" is 1 for
+        "k-means++", as in scikit-learn, and otherwise 10.
     max_iter : int
         Most rounds in which centres move.
     tol : float
@@ -162,7 +163,11 @@ class KMeans(
 
     @property
     def _n_init(self) -> int:
-        return 1 if self._has_centers else 10 if self.n_init == "auto" else int(self.n_init)
+        if self._has_centers:
+            return 1
+        if self.n_init == "auto":
+            return 1 if self.init == "k-means++" else 10
+        return int(self.n_init)
 
     @property
     def _n_features_out(self) -> int:
