@@ -30,6 +30,7 @@ requirements:
     - distributed >=2026.1,<2027
     - fsspec >=2025.3,<2027
     - google-crc32c >=1.5,<2
+    - lazy-loader >=0.4
     - msgpack-python >=1.0.2,<2
     - numba >=0.61,<1
     - numcodecs >=0.14,<1

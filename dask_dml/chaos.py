@@ -14,7 +14,9 @@ from typing import Any, Self
 from dask.tokenize import tokenize
 from distributed import Client
 
-from dask_dml.data.workers import fetch_workers
+from dask_dml._data.compute import fetch_workers
+
+__all__ = ["Chaos", "Fault", "Trial", "compare"]
 
 # A shell command for each kind of fault. It first waits for the worker to answer the request.
 _COMMANDS = {
@@ -177,3 +179,7 @@ def compare(
                 results.append(tokenize(job(client)))
         seconds, is_same = time.monotonic() - start_s, set(results) == {expected}
         yield Trial(seed, seconds, len(results), is_same, tuple(chaos.faults))
+
+
+def __dir__() -> list[str]:
+    return __all__

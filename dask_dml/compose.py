@@ -17,8 +17,8 @@ from sklearn.pipeline import Pipeline
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.validation import validate_data
 
-from dask_dml.containers import in_container, names_out
-from dask_dml.data.columns.branches import (
+from dask_dml._base.set_output import in_container, names_out
+from dask_dml._data.columns.branches import (
     Features,
     has_integers,
     has_other_values,
@@ -26,13 +26,10 @@ from dask_dml.data.columns.branches import (
     stack_codes,
     stack_frames,
 )
-from dask_dml.data.columns.encoders import NamedBlock
-from dask_dml.data.columns.stand_ins import StandIn, make_summariser
-from dask_dml.data.columns.summaries import sum_partitions
-from dask_dml.data.ingest.columns import float_type
-from dask_dml.data.ingest.files import CsvOptions
-from dask_dml.data.ingest.frames import get_csv_options
-from dask_dml.data.ingest.rows import (
+from dask_dml._data.columns.encoders import NamedBlock
+from dask_dml._data.columns.stand_ins import StandIn, make_summariser
+from dask_dml._data.columns.summaries import sum_partitions
+from dask_dml._data.dask_collections import (
     FrameEncoding,
     as_frame,
     has_partitions,
@@ -41,11 +38,14 @@ from dask_dml.data.ingest.rows import (
     map_partitions,
     unchanged,
 )
+from dask_dml._data.dtypes import float_type
+from dask_dml._data.io.file_schema import CsvOptions
+from dask_dml._data.io.read_frame import get_csv_options
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.sampling import choose_rows, rank_rows
+from dask_dml._monitoring.stages import followed
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.matrix.categorical import CategoricalBlock
-from dask_dml.matrix.sampling import choose_rows, rank_rows
-from dask_dml.preprocessing.transformers import LazyTransformer, open_table
-from dask_dml.stages import followed
+from dask_dml.preprocessing._scalers import LazyTransformer, open_table
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 
@@ -487,3 +487,7 @@ class make_column_selector(sklearn.compose.make_column_selector):  # noqa: N801
         """Return the names of the selected columns of a DataFrame of pandas or Dask."""
         found: list[Any] = super().__call__(df._meta if is_dask_frame(df) else df)
         return found
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -1,10 +1,10 @@
 """Public names for models of one's own, which run like those of this package."""
 
-from dask_dml.engine.query import Block, Query, Step, SumRecord
-from dask_dml.engine.solver import CONVERGED, MAX_ITER, Solver, State, check_convergence
-from dask_dml.engine.survey import Survey
-from dask_dml.estimator import Estimator, RunParameters, ask, train
-from dask_dml.parameters import with_parameters
+from dask_dml._base.estimator import Estimator, RunParameters, ask, train
+from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.query import Block, Query, Step, SumRecord
+from dask_dml._engine.solver import CONVERGED, MAX_ITER, Solver, State, check_convergence
+from dask_dml._utils.param_validation import with_parameters
 
 __all__ = [
     "CONVERGED",
@@ -23,3 +23,7 @@ __all__ = [
     "train",
     "with_parameters",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -24,6 +24,27 @@ already catch for the same mistake::
 
 from __future__ import annotations
 
+__all__ = [
+    "ClusterError",
+    "CorruptChunkError",
+    "DaskDMLError",
+    "DataError",
+    "FitError",
+    "IncompatibleError",
+    "IngestError",
+    "MessageError",
+    "ModelError",
+    "NoWorkersError",
+    "PreconditionerLostError",
+    "StaleRunError",
+    "StoreError",
+    "StoreExistsError",
+    "StoreFormatError",
+    "StoreVersionError",
+    "WireError",
+    "WorkerPackageError",
+]
+
 # Exceptions of code that reads content with the right checksums, which another program wrote.
 ODD_CONTENT = (
     ArithmeticError, AttributeError, LookupError, MemoryError, RecursionError, TypeError,
@@ -131,3 +152,7 @@ class FitError(DaskDMLError, RuntimeError):
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+def __dir__() -> list[str]:
+    return __all__

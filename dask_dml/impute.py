@@ -8,10 +8,10 @@ import numpy as np
 import pandas as pd
 import sklearn.impute
 
-from dask_dml.data.columns.stand_ins import StandIn
-from dask_dml.data.ingest.columns import check_numeric, float_type
+from dask_dml._data.columns.stand_ins import StandIn
+from dask_dml._data.dtypes import check_numeric, float_type
 from dask_dml.errors import IncompatibleError
-from dask_dml.preprocessing.transformers import LazyTransformer, plain_text
+from dask_dml.preprocessing._scalers import LazyTransformer, plain_text
 
 __all__ = ["SimpleImputer"]
 
@@ -71,3 +71,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     def _sources(self) -> list[int]:
         kept = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
         return [*kept, *(self.indicator_.features_.tolist() if self.add_indicator else ())]
+
+
+def __dir__() -> list[str]:
+    return __all__

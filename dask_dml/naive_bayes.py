@@ -19,19 +19,19 @@ from sklearn import naive_bayes
 from sklearn.metrics import accuracy_score
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml.arrays import Array
-from dask_dml.data.ingest.rows import as_predictions, check_finite, compute_columns
-from dask_dml.data.workers import run
-from dask_dml.engine.query import MIN_GROUP_ROWS, Block, Query, Sent
-from dask_dml.engine.survey import Survey, TargetKind, aligned_weight, survey_block
+from dask_dml._base.estimator import Estimator, undone_on_error
+from dask_dml._base.runtime import Runtime
+from dask_dml._data.compute import run
+from dask_dml._data.dask_collections import as_predictions, check_finite, compute_columns
+from dask_dml._data.inputs import open_rows
+from dask_dml._engine.data_summary import Survey, TargetKind, aligned_weight, survey_block
+from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, Sent
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import compute_moments, take_rows
+from dask_dml._utils.param_validation import NotNegative, with_parameters
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.estimator import Estimator, undone_on_error
-from dask_dml.linear_model.fitted import mean_of_rows
-from dask_dml.matrix.categorical import CategoricalBlock
-from dask_dml.matrix.rows import compute_moments, take_rows
-from dask_dml.parameters import NotNegative, with_parameters
-from dask_dml.rows import open_rows
-from dask_dml.runtime import Runtime
+from dask_dml.linear_model._predict import mean_of_rows
 
 __all__ = ["GaussianNB", "MultinomialNB"]
 
@@ -349,3 +349,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
         least = np.log(_TINY)
         logarithms = np.maximum(self.feature_log_prob_, least)
         return np.asarray(X @ logarithms.T + np.maximum(self.class_log_prior_, least))
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -27,8 +27,11 @@ from sklearn.utils._set_output import _safe_set_output
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import _is_fitted, check_is_fitted
 
-from dask_dml.data.ingest.frames import are_table_files, open_for
-from dask_dml.data.ingest.rows import (
+from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
+from dask_dml._base.runtime import Runtime
+from dask_dml._data.block_source import DaskSource, dask_source
+from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.dask_collections import (
     align_row_chunks,
     as_predictions,
     delayed_chunks,
@@ -39,18 +42,15 @@ from dask_dml.data.ingest.rows import (
     map_rows,
     open_blocks,
 )
-from dask_dml.data.source import DaskSource, dask_source
-from dask_dml.data.workers import run, sent_once_if_large
-from dask_dml.engine.local import LocalExecutor
-from dask_dml.engine.query import Block
-from dask_dml.engine.workers.small_data import load_into_this_process
-from dask_dml.engine.workers.tasks import new_run_id
+from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.io.read_frame import are_table_files, open_for
+from dask_dml._distributed.locality import load_into_this_process
+from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.query import Block
+from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.interop import as_standard, route_weights, takes_lazy_data, to_memory
-from dask_dml.metrics.scorer import adapt_to_lazy_data, uses_only_predictions
-from dask_dml.parameters import no_effect, with_parameters
-from dask_dml.rows import Rows, open_rows
-from dask_dml.runtime import Runtime
+from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
 
 __all__ = ["Incremental", "ParallelPostFit"]
 
@@ -426,3 +426,7 @@ def _learn(options: Mapping[str, Any], has_target: bool, model: Any, block: Bloc
     given = options if weight is None else {**options, "sample_weight": weight}
     model.partial_fit(as_standard(block.X), block.y if has_target else None, **given)
     return model
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -5,25 +5,6 @@ the same name, describes the data's source and licence, and the changes that the
 `make_classification` and its like have the parameters of scikit-learn's functions.
 """
 
-from typing import TYPE_CHECKING
+from dask_dml._utils.lazy_import import attach
 
-from dask_dml.late import late_names
-
-if TYPE_CHECKING:
-    from ._samples import (
-        make_blobs,
-        make_classification,
-        make_classification_df,
-        make_counts,
-        make_regression,
-    )
-
-__all__ = [
-    "make_blobs",
-    "make_classification",
-    "make_classification_df",
-    "make_counts",
-    "make_regression",
-]
-
-__getattr__ = late_names(__name__, {"_samples": " ".join(__all__)})
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

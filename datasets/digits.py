@@ -7,9 +7,11 @@ import os
 import numpy as np
 from sklearn.datasets import load_digits
 
-from dask_dml.data.dataset import Dataset
+from dask_dml._data.dataset import Dataset
 
 from ._source import Split, held_out, write_split
+
+__all__ = ["load", "write"]
 
 FEATURE_NAMES = tuple(f"pixel_{row}_{column}" for row in range(8) for column in range(8))
 
@@ -37,3 +39,7 @@ def write(
     return write_split(
         directory, load(seed), overwrite, feature_names=FEATURE_NAMES, target="digit"
     )
+
+
+def __dir__() -> list[str]:
+    return __all__

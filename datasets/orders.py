@@ -21,7 +21,9 @@ from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
-from dask_dml.matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock
+
+__all__ = ["encoded_orders", "orders"]
 
 SEGMENT_ROWS = 10_000
 FIRST_DAY = pd.Timestamp("2023-01-01")
@@ -245,3 +247,7 @@ def _score(rows: _Orders, seed: int, n_merchants: int) -> NDArray[np.float64]:
 def _generator(seed: int, *key: int) -> np.random.Generator:
     """Return a generator of its own for each key: 0 for effects, and 1 and its number a segment."""
     return np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -33,6 +33,8 @@ from dask.base import tokenize
 from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
+__all__ = ["higgs_like", "linear", "multinomial", "poisson", "tabular", "wide"]
+
 SEGMENT_ROWS = 10_000
 
 HIGGS_COLUMNS = (
@@ -421,3 +423,7 @@ def _tabular_segment(rng: np.random.Generator, n_columns: int, seed: int) -> Seg
     for c, missing in zip((4, 5, n_numbers + 1, 8), is_missing, strict=True):
         X[missing, c] = np.nan
     return X, _draw_binary(rng, score - 1.1)
+
+
+def __dir__() -> list[str]:
+    return __all__

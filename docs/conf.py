@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dask_dml.version import __version__
+from dask_dml import __version__
 
 project = "dask_dml"
 author = "dask_dml developers"

@@ -59,13 +59,13 @@ def forked_workers() -> Iterator[None]:
         get_mp_context().set_forkserver_preload(
             [
                 "distributed",
-                "dask_dml.engine.watching.worker_plugins",
-                "dask_dml.engine.workers.blocks",
-                "dask_dml.linear_model.least_squares",
-                "dask_dml.linear_model.logistic",
-                "dask_dml.linear_model.kernels.sums",
-                "dask_dml.linear_model.kernels.steps",
-                "dask_dml.matrix.kernels.codes",
+                "dask_dml._distributed.faults.worker_plugins",
+                "dask_dml._distributed.block_manager",
+                "dask_dml.linear_model._least_squares",
+                "dask_dml.linear_model._logistic",
+                "dask_dml.linear_model._kernels.sums",
+                "dask_dml.linear_model._kernels.steps",
+                "dask_dml._matrix.kernels.codes",
                 "pytest",
             ]
         )

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from distributed import Client
 from distributed.deploy import Cluster
 
-from dask_dml.cli import main
+from dask_dml._cli import main
 from dask_dml.datasets import flights
 
 ROOT = Path(__file__).resolve().parent.parent

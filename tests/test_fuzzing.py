@@ -56,7 +56,7 @@ def test_every_estimator_transformer_splitter_and_metric_takes_part_in_the_progr
 def test_the_programs_know_every_module_that_exports_an_estimator():
     known = {getattr(catalogue.OURS, name) for name in list_public_names()}
     for each in iter_modules(dask_dml.__path__, "dask_dml."):
-        if each.name != "dask_dml.core":  # which has the base class
+        if each.name != "dask_dml.core" and "._" not in each.name:  # core has the base class
             module = import_module(each.name)
             exported = [getattr(module, name) for name in getattr(module, "__all__", ())]
             classes = {c for c in exported if isinstance(c, type) and issubclass(c, BaseEstimator)}

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from importlib import import_module
 from importlib.metadata import entry_points, version
 from pathlib import Path
+from pkgutil import iter_modules
 
 import click
 import pytest
@@ -20,12 +22,13 @@ PUBLIC = {
     "Checkpoint",
     "Dataset",
     "FaultPolicy",
+    "JoinedRows",
+    "OwnedDataset",
     "ProgressBar",
     "Runtime",
     "__version__",
     "compare",
     "compare_models",
-    "errors",
     "ingest",
     "load_model",
     "open_dataset",
@@ -42,9 +45,28 @@ LATE = (
 )  # fmt: skip
 
 
+def list_public_modules(package):
+    """The package, and every module in it whose path has no private part."""
+    yield package
+    for each in iter_modules(getattr(package, "__path__", [])):
+        if not each.name.startswith("_"):
+            yield from list_public_modules(import_module(f"{package.__name__}.{each.name}"))
+
+
+MODULES = list(
+    dict.fromkeys([*list_public_modules(dask_dml), *list_public_modules(dask_dml.datasets)])
+)
+
+
 def test_all_is_the_public_surface():
-    assert set(dask_dml.__all__) == PUBLIC
-    assert len(dask_dml.__all__) == len(PUBLIC)
+    submodules = {each.__name__.split(".")[1] for each in MODULES[1:]}
+    assert sorted(dask_dml.__all__) == sorted(PUBLIC | submodules)
+
+
+@pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
+def test_dir_lists_exactly_the_public_names(module):
+    assert dir(module) == sorted(module.__all__)
+    assert all(hasattr(module, name) for name in module.__all__)
 
 
 @pytest.mark.parametrize("name", sorted(PUBLIC - {"__version__"}))
@@ -86,7 +108,7 @@ print(json.dumps([found, "numba" in sys.modules]))
 def test_a_dask_command_of_another_package_does_not_wait_for_ours():
     code = """
 import json, sys
-import dask.cli, dask_dml.cli
+import dask.cli, dask_dml._cli
 heavy = ("dask.array", "distributed", "numpy", "pandas", "scipy", "sklearn", "zarr")
 print(json.dumps([name for name in heavy if name in sys.modules]))
 """
@@ -95,7 +117,7 @@ print(json.dumps([name for name in heavy if name in sys.modules]))
 
 def test_dask_finds_the_command():
     (entry,) = entry_points(group="dask_cli", name="dml")
-    assert entry.value == "dask_dml.cli:main"
+    assert entry.value == "dask_dml._cli:main"
     command = entry.load()
     assert isinstance(command, click.Group)
     assert command.name == "dml"  # Dask registers it by its own name

@@ -1,12 +1,5 @@
-"""Clustering: the estimator is in `k_means`, the algorithm in `seeding`, `solving`, `kernel`."""
+"""Clustering."""
 
-from typing import TYPE_CHECKING
+from dask_dml._utils.lazy_import import attach
 
-from dask_dml.late import late_names
-
-if TYPE_CHECKING:
-    from dask_dml.cluster.k_means import KMeans
-
-__all__ = ["KMeans"]
-
-__getattr__ = late_names(__name__, {"k_means": "KMeans"})
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

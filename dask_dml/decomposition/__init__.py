@@ -1,12 +1,5 @@
-"""Principal components and singular values: `pca` has the estimators, `solving` their method."""
+"""Dimensionality reduction: principal components and truncated SVD."""
 
-from typing import TYPE_CHECKING
+from dask_dml._utils.lazy_import import attach
 
-from dask_dml.late import late_names
-
-if TYPE_CHECKING:
-    from dask_dml.decomposition.pca import PCA, IncrementalPCA, TruncatedSVD
-
-__all__ = ["PCA", "IncrementalPCA", "TruncatedSVD"]
-
-__getattr__ = late_names(__name__, {"pca": "PCA IncrementalPCA TruncatedSVD"})
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

@@ -1,27 +1,5 @@
-"""Boosted trees and random forests, which grow on binned rows."""
+"""Gradient boosting and random forests, both grown on histograms."""
 
-from typing import TYPE_CHECKING
+from dask_dml._utils.lazy_import import attach
 
-from dask_dml.late import late_names
-
-if TYPE_CHECKING:
-    from dask_dml.ensemble.forests import RandomForestClassifier, RandomForestRegressor
-    from dask_dml.ensemble.hist_gradient_boosting import (
-        HistGradientBoostingClassifier,
-        HistGradientBoostingRegressor,
-    )
-
-__all__ = [
-    "HistGradientBoostingClassifier",
-    "HistGradientBoostingRegressor",
-    "RandomForestClassifier",
-    "RandomForestRegressor",
-]
-
-__getattr__ = late_names(
-    __name__,
-    {
-        "forests": "RandomForestClassifier RandomForestRegressor",
-        "hist_gradient_boosting": "HistGradientBoostingClassifier HistGradientBoostingRegressor",
-    },
-)
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

@@ -1,1 +1,5 @@
-"""Features of text: `text` has the transformers, and `embedding` runs pretrained models."""
+"""Feature extraction from text."""
+
+from dask_dml._utils.lazy_import import attach
+
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

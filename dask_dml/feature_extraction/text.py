@@ -22,14 +22,14 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml.data.columns.summaries import sum_partitions
-from dask_dml.data.ingest.rows import EncodedRows, FrameEncoding, delayed_chunks
-from dask_dml.data.workers import run_sum
+from dask_dml._base.persistence import SavedWhole
+from dask_dml._data.columns.summaries import sum_partitions
+from dask_dml._data.compute import run_sum
+from dask_dml._data.dask_collections import EncodedRows, FrameEncoding, delayed_chunks
+from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DataError
-from dask_dml.feature_extraction.documents import encode_blocks, open_documents, read_documents
-from dask_dml.feature_extraction.embedding import TextEmbedder
-from dask_dml.persistence import SavedWhole
-from dask_dml.rows import open_rows
+from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
+from dask_dml.feature_extraction._embedding import TextEmbedder
 
 __all__ = [
     "CountVectorizer",
@@ -325,3 +325,7 @@ def _count_documents(counts: Any) -> NDArray[np.int64]:
     """Return how many rows have each word, and the number of rows."""
     found = csr_matrix(counts)
     return np.append(np.bincount(found.indices, minlength=found.shape[1]), found.shape[0])
+
+
+def __dir__() -> list[str]:
+    return __all__

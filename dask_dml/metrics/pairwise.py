@@ -17,11 +17,29 @@ from numpy.typing import NDArray
 from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
-from dask_dml.data.ingest.rows import align_row_chunks, find_chunk_sizes, lazy_arrays, map_rows
-from dask_dml.data.workers import run
+from dask_dml._data.compute import run
+from dask_dml._data.dask_collections import (
+    align_row_chunks,
+    find_chunk_sizes,
+    lazy_arrays,
+    map_rows,
+)
+from dask_dml._data.inputs import open_rows
+from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import IncompatibleError
-from dask_dml.matrix.sampling import draw_sample
-from dask_dml.rows import open_rows
+
+__all__ = [
+    "cosine_similarity",
+    "euclidean_distances",
+    "linear_kernel",
+    "pairwise_distances",
+    "pairwise_distances_argmin_min",
+    "pairwise_kernels",
+    "polynomial_kernel",
+    "rbf_kernel",
+    "sigmoid_kernel",
+    "silhouette_score",
+]
 
 _SAMPLE_ROWS = 10_000
 # These distances depend on variances of all rows, which a block does not know.
@@ -168,3 +186,7 @@ def silhouette_score(
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
     return float(sklearn.metrics.silhouette_score(X, labels, **options))
+
+
+def __dir__() -> list[str]:
+    return __all__

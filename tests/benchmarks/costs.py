@@ -23,15 +23,17 @@ from scipy.special import expit, log1p
 from threadpoolctl import threadpool_limits
 from works import cluster, persisted_rows
 
-from dask_dml.data.source import dask_source
-from dask_dml.data.workers import fetch_workers
+from dask_dml._asynchronous.transport.factory import open_wire
+from dask_dml._asynchronous.transport.message import Message
+from dask_dml._asynchronous.transport.nats_broker import open_broker
+from dask_dml._data.block_source import dask_source
+from dask_dml._data.compute import fetch_workers
+from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._loss.losses import LogisticLoss
 from dask_dml.datasets.synthetic import higgs_like
-from dask_dml.engine.transport.broker import open_broker
-from dask_dml.engine.transport.wires.choice import open_wire
-from dask_dml.engine.transport.wires.protocol import Message
-from dask_dml.engine.workers.cluster import ClusterExecutor
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
-from dask_dml.linear_model.objective import LogisticLoss, Request, block_statistics
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.request import Request
 
 NUMPY_ROWS = 16_384
 KERNEL_TURNS = 7

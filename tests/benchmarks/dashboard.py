@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 from figures import Figure, Part
 
-from dask_dml.dashboard.page import Board
-from dask_dml.dashboard.sender import pause_after_s
-from dask_dml.engine.query import RoundResult
-from dask_dml.engine.run import RoundEnded, RunSpec
-from dask_dml.report.history import History
+from dask_dml._engine.loop import RoundEnded, RunSpec
+from dask_dml._engine.query import RoundResult
+from dask_dml._monitoring.dashboard import Board
+from dask_dml._monitoring.dashboard_client import pause_after_s
+from dask_dml._monitoring.history import History
 
 ROUNDS_A_SECOND = 100
 # The scheduler answers all its viewers so often.

@@ -19,11 +19,11 @@ from distributed import Status
 from distributed.protocol.pickle import dumps
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml.engine.watching.membership import TICK_S
-from dask_dml.engine.watching.policy import FaultPolicy, Restriction
-from dask_dml.engine.watching.scheduler_plugin import FaultMonitor
-from dask_dml.engine.watching.worker_plugins import Helpers
-from dask_dml.version import __version__
+from dask_dml._distributed.faults.detector import TICK_S
+from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
+from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
+from dask_dml._distributed.faults.worker_plugins import Helpers
+from dask_dml._utils.version import __version__
 
 SETTLE_S = 5.0
 METRICS = {"memory": 3e8}

@@ -23,13 +23,13 @@ from growth import in_turns
 from works import cluster, persisted_rows
 
 import dask_dml as dml
-from dask_dml.data.workers import fetch_workers
+from dask_dml._asynchronous.membership import Directory
+from dask_dml._data.compute import fetch_workers
+from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
-from dask_dml.engine.members.directory import Directory
-from dask_dml.engine.run import RoundEnded
 from dask_dml.errors import FitError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
-from dask_dml.linear_model.objective import Request
+from dask_dml.linear_model._objective.request import Request
 
 SIGNALS = {"SIGSTOP": 5.0, "SIGKILL": 1.5}
 REPEATS = 5
@@ -85,7 +85,7 @@ def bench_recovery(scale: float) -> Part:
 
 def note_updates() -> None:
     """Have this worker note when it takes updates of the parameter server."""
-    from dask_dml.engine.members import server
+    from dask_dml._asynchronous import parameter_server as server
 
     take = server.ServerState.update
     server.taken_s = []  # type: ignore[attr-defined]
@@ -101,7 +101,7 @@ def note_updates() -> None:
 
 def noted_updates() -> list[float]:
     """Return the times that this worker has noted."""
-    from dask_dml.engine.members import server
+    from dask_dml._asynchronous import parameter_server as server
 
     return getattr(server, "taken_s", [])
 

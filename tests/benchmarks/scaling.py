@@ -20,14 +20,16 @@ from distributed.core import ConnectionPool, Server
 from distributed.protocol.pickle import dumps
 from figures import Figure, Part
 
-from dask_dml.engine.transport.calls import (
+from dask_dml._distributed.rpc import (
     FAN_OUT,
     Answer,
     RoundCall,
     add_answers,
     forward_call,
 )
-from dask_dml.linear_model.objective import LogisticLoss, Request, Statistics
+from dask_dml._loss.losses import LogisticLoss
+from dask_dml.linear_model._objective.block_sums import Statistics
+from dask_dml.linear_model._objective.request import Request
 
 N_WORKERS = 1_000
 N_ROUNDS = 20

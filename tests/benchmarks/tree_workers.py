@@ -15,9 +15,9 @@ from growth import seconds_of
 from trees import GROWN, make_ours
 from works import cluster, persisted
 
+from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
-from dask_dml.engine.run import RoundEnded
-from dask_dml.engine.workers.cluster import ClusterExecutor
 
 LIMIT_BYTES = 2_000_000_000
 CATEGORIES = tuple(range(23, 28))

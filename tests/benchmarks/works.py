@@ -15,10 +15,10 @@ from distributed import Client, LocalCluster, wait
 from peers import Table, Task
 from scipy.special import log1p, logsumexp, xlogy
 
-from dask_dml.data.workers import fetch_workers
+from dask_dml._data.compute import fetch_workers
+from dask_dml._matrix.operations import stack_rows
 from dask_dml.datasets import synthetic
 from dask_dml.datasets.orders import encoded_orders
-from dask_dml.matrix.rows import stack_rows
 
 GAP = 1e-8
 Array = np.ndarray[Any, np.dtype[Any]]

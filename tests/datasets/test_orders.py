@@ -5,9 +5,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders, orders
 from dask_dml.linear_model import GammaRegressor, LogisticRegression, PoissonRegressor
-from dask_dml.matrix.categorical import CategoricalBlock
 
 
 def test_rows_do_not_depend_on_the_chunks():

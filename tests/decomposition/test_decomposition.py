@@ -15,8 +15,8 @@ from sklearn.pipeline import make_pipeline
 from support.bits import same_bits
 
 import dask_dml as dml
+from dask_dml._engine.loop import RoundEnded
 from dask_dml.decomposition import PCA, IncrementalPCA, TruncatedSVD
-from dask_dml.engine.run import RoundEnded
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler
 

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from sklearn.ensemble._hist_gradient_boosting.binning import _BinMapper
 
-from dask_dml.engine.query import Block
-from dask_dml.ensemble import HistGradientBoostingRegressor, binning
-from dask_dml.ensemble.binning import Binner, SampleRows
+from dask_dml._engine.query import Block
+from dask_dml.ensemble import HistGradientBoostingRegressor
+from dask_dml.ensemble import _binning as binning
+from dask_dml.ensemble._binning import Binner, SampleRows
 
 N = 20_000
 rng = np.random.default_rng(0)

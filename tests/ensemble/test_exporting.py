@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
-from dask_dml.ensemble.exporting import write_onnx
+from dask_dml.ensemble._onnx import write_onnx
 
 
 def predict_by_onnx(model, path, X):

@@ -9,8 +9,9 @@ from sklearn import ensemble as sklearn_ensemble
 from sklearn.exceptions import NotFittedError
 from support.bits import same_bits
 
-from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor, growing
-from dask_dml.ensemble.kernels.histograms import Scale, add_histograms, pack
+from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
+from dask_dml.ensemble import _grower as growing
+from dask_dml.ensemble._kernels.histograms import Scale, add_histograms, pack
 from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)

@@ -10,10 +10,11 @@ import pytest
 from sklearn import ensemble as sklearn_ensemble
 from sklearn.metrics import log_loss, mean_squared_error, recall_score
 
-from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor, forests
-from dask_dml.ensemble.rows import GrowingRows
+from dask_dml._base.runtime import Runtime
+from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor
+from dask_dml.ensemble import _forest as forests
+from dask_dml.ensemble._block_state import GrowingRows
 from dask_dml.errors import IncompatibleError
-from dask_dml.runtime import Runtime
 
 
 def draw_rows(n_rows, seed, n_classes=None):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dask_dml.ensemble.quantiles import OFFSETS, QuantileSearch, bin_digits, rank_residuals
+from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch, bin_digits, rank_residuals
 
 
 @pytest.mark.parametrize("level", [0.01, 0.5, 0.8])

@@ -11,10 +11,10 @@ import pytest
 from sklearn.base import clone
 from support.bits import same_bits
 
-from dask_dml.engine.local import LocalExecutor
+from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
-from dask_dml.ensemble.rows import ROWS, BehindError, CountNodes, GrowingRows, StartTrees
-from dask_dml.ensemble.trees import Trees
+from dask_dml.ensemble._block_state import ROWS, BehindError, CountNodes, GrowingRows, StartTrees
+from dask_dml.ensemble._predictor import Trees
 
 
 def forget(block):
@@ -55,7 +55,7 @@ def fit(request):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "ask", record)
-        patch.setattr("dask_dml.ensemble.forests._GROWING_BYTES", 0)  # one tree after the other
+        patch.setattr("dask_dml.ensemble._forest._GROWING_BYTES", 0)  # one tree after the other
         clone(MODELS[request.param]).fit(X, y)
     block = forget(blocks[0])
     return SimpleNamespace(block=block, queries=queries, answers=[each(block) for each in queries])

@@ -13,13 +13,13 @@ from numpy._core._multiarray_umath import __cpu_dispatch__
 from support.bits import same_bits
 
 import dask_dml as dml
-from dask_dml.engine.run import RoundEnded
+from dask_dml._engine.loop import RoundEnded
 from dask_dml.ensemble import (
     HistGradientBoostingClassifier,
     HistGradientBoostingRegressor,
     RandomForestClassifier,
-    forests,
 )
+from dask_dml.ensemble import _forest as forests
 from dask_dml.errors import IncompatibleError
 
 RNG = np.random.default_rng(0)
@@ -160,6 +160,6 @@ def test_a_checkpoint_of_another_fit_is_refused(tmp_path):
 
 
 def test_rows_that_do_not_fit_into_memory_are_refused(monkeypatch):
-    monkeypatch.setattr("dask_dml.engine.local.free_memory_bytes", lambda: 1_000_000)
+    monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000_000)
     with pytest.raises(IncompatibleError, match=r"0\.00076 GB .* add workers"):
         fit_in_blocks(HistGradientBoostingRegressor(), NUMBER, 5_000)

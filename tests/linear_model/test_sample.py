@@ -10,25 +10,20 @@ from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from support.queries import survey_rows
 
 import dask_dml as dml
+from dask_dml._engine.data_summary import Survey, TargetEncoder, TargetKind
+from dask_dml._engine.query import RoundResult, TreeSum
+from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
-from dask_dml.engine.query import RoundResult, TreeSum
-from dask_dml.engine.survey import Survey, TargetEncoder, TargetKind
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model.objective import (
-    L2Penalty,
-    LogisticLoss,
-    MultinomialLoss,
-    Problem,
-    SquaredLoss,
-    block_statistics,
-)
-from dask_dml.linear_model.objective.request import Ask
-from dask_dml.linear_model.solving import (
+from dask_dml.linear_model._fit import (
     is_worth_solving,
     open_sample,
     sample_share,
     solve_sample,
 )
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.request import Ask
 
 N_ROWS, SHARE = 160_000, 1 / 32
 NAMES = tuple(f"x{j}" for j in range(28))

@@ -22,11 +22,11 @@ from support.clusters import DEADLINE_S, wait_until, workers_of
 import dask_dml as dml
 
 # Imported before any test, since it would keep the limit that `ignored_stragglers` patches.
-import dask_dml.engine.workers.cluster
-from dask_dml.data.layout.grid import BlockGrid
-from dask_dml.data.workers import fetch_workers
-from dask_dml.engine.run import RoundEnded
-from dask_dml.engine.workers.placement import WorkerSpeeds
+import dask_dml._distributed.executor
+from dask_dml._data.chunking import BlockGrid
+from dask_dml._data.compute import fetch_workers
+from dask_dml._distributed.load_balancer import WorkerSpeeds
+from dask_dml._engine.loop import RoundEnded
 from dask_dml.linear_model import LogisticRegression
 
 N_WORKERS = 2
@@ -57,7 +57,7 @@ def ignored_stragglers(request: pytest.FixtureRequest) -> Iterator[None]:
     # Not the fixture `monkeypatch`, which would then be undone after the client is closed.
     with pytest.MonkeyPatch.context() as patch:
         if "stragglers" not in request.keywords:
-            recovery = "dask_dml.engine.workers.recovery"
+            recovery = "dask_dml._distributed.retries"
             patch.setattr(f"{recovery}.straggler_limit_s", lambda *_: math.inf)
             patch.setattr(WorkerSpeeds, "is_uneven", lambda *_: False)
         yield
@@ -180,13 +180,13 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     def choose(n_rows: int, n_columns: int, itemsize: int, **_: Any) -> BlockGrid:
         return BlockGrid.regular(n_rows, n_columns, 128, n_columns)
 
-    monkeypatch.setattr("dask_dml.rows.choose_grid", choose)
+    monkeypatch.setattr("dask_dml._data.inputs.choose_grid", choose)
 
 
 @pytest.fixture
 def split(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split chunks into blocks, however small they are."""
-    monkeypatch.setattr("dask_dml.data.layout.grid.SMALL_BLOCK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._data.chunking.SMALL_BLOCK_BYTES", 1)
 
 
 class Problem:

@@ -18,8 +18,8 @@ from distributed import Event as ClusterEvent
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml.data.workers import fetch_workers
-from dask_dml.engine.run import FitStarted
+from dask_dml._data.compute import fetch_workers
+from dask_dml._engine.loop import FitStarted
 from dask_dml.errors import (
     ClusterError,
     CorruptChunkError,
@@ -55,7 +55,7 @@ def test_a_corrupt_chunk_is_named(client, problem, tmp_path, monkeypatch, reside
     store = tmp_path / "rows.zarr"
     dataset = dml.write_dataset(store, problem.X, problem.two, chunks=(128, 6))
     if not resident:
-        monkeypatch.setattr("dask_dml.engine.workers.cluster.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
     (chunk,) = (path for path in store.rglob("*") if path.as_posix().endswith("X/c/5/0"))
     content = bytearray(chunk.read_bytes())
     content[len(content) // 2] ^= 1
@@ -140,7 +140,7 @@ def more_workers(client, until, **setups):
 
 @pytest.mark.slow
 def test_workers_without_the_package(client, problem, until, monkeypatch):
-    monkeypatch.setattr("dask_dml.engine.workers.worker_registry._ANSWER_S", 60.0)
+    monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", 60.0)
     with more_workers(client, until, bare=MISSING, old=OLD) as addresses:
         with pytest.raises(WorkerPackageError) as raised:
             LogisticRegression().fit(problem.X, problem.two)
@@ -154,7 +154,7 @@ def test_workers_without_the_package(client, problem, until, monkeypatch):
 def test_a_worker_without_the_package_that_joins_is_left_alone(
     client, problem, until, descent, local, patient, same_bits, monkeypatch
 ):
-    monkeypatch.setattr("dask_dml.engine.workers.worker_registry._ANSWER_S", 60.0)
+    monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", 60.0)
     joined = []
 
     def join(event):
@@ -190,7 +190,7 @@ def test_an_exception_in_a_block(client, problem):
 
 
 def test_an_exception_in_a_later_round(client, problem, descent, on_round, monkeypatch):
-    monkeypatch.setattr("dask_dml.engine.workers.cluster.RESIDENT_SHARE", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
     gone = ClusterEvent(f"gone-{uuid.uuid4()}", client)
     name = gone.name
 

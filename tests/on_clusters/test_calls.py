@@ -13,9 +13,9 @@ import pytest
 from distributed import Client, wait
 from support.clusters import start_cluster, workers_of
 
-from dask_dml.engine.transport import calls
-from dask_dml.engine.watching.monitor import MonitorClient
-from dask_dml.engine.workers.worker_registry import WorkerRegistry
+from dask_dml._distributed import rpc as calls
+from dask_dml._distributed.faults.monitor_client import MonitorClient
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml.errors import FitError
 
 FIRST_CALL = 2
@@ -71,7 +71,7 @@ def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
     client, data, descent, expected, same_bits, called, on_round
 ):
     def arm_worker():
-        from dask_dml.engine import query
+        from dask_dml._engine import query
 
         query.Query.answer_shard = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
 
@@ -91,14 +91,14 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     client, data, descent, expected, same_bits, called, on_round
 ):
     def hang():
-        from dask_dml.engine import query
+        from dask_dml._engine import query
 
         go_on, before = threading.Event(), query.Query.answer_shard
         query.Query.answer_shard = lambda *arguments: go_on.wait(30.0)
         query.release = lambda: (setattr(query.Query, "answer_shard", before), go_on.set())
 
     def release():
-        from dask_dml.engine import query
+        from dask_dml._engine import query
 
         query.release()
 
@@ -121,7 +121,7 @@ def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called,
         raise ZeroDivisionError("in the work")
 
     def arm():
-        from dask_dml.engine import query
+        from dask_dml._engine import query
 
         query.Query.answer_shard = fail
 

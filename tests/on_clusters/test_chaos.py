@@ -2,7 +2,7 @@
 
 Kills, hangs, retired, preempted and new workers are in `test_faults.py`, `test_recovery.py` and
 `test_monitor.py`. Thousands of combinations of faults run on the simulated cluster of
-`tests/test_simulation.py`.
+`tests/_distributed/test_simulation.py`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from support.namespaces import ip, network_namespace
 
 import dask_dml as dml
 from dask_dml import chaos
+from dask_dml._data.compute import FIRST_IMPORTED
 from dask_dml.chaos import compare
-from dask_dml.data.workers import FIRST_IMPORTED
 
 LAYOUTS = {
     "horizontal": (128, 6),
@@ -62,7 +62,7 @@ def test_workers_are_killed_stopped_and_slowed_down(
     if kind == "persisted":
         data = client.persist(data)
     elif kind == "streamed":
-        monkeypatch.setattr("dask_dml.engine.workers.cluster.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
     elif kind in LAYOUTS:
         store = tmp_path / "rows.zarr"
         arrays = problem.X, problem.two

@@ -19,11 +19,11 @@ from sklearn.pipeline import make_pipeline
 from support.browser import open_page
 from support.clusters import wait_until
 
-from dask_dml.engine.run import StageStarted
+from dask_dml._base.runtime import Runtime
+from dask_dml._engine.loop import StageStarted
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
-from dask_dml.runtime import Runtime
 
 
 class Held:
@@ -178,7 +178,7 @@ def test_a_client_of_another_version_is_not_shown(client, rows, monkeypatch, cap
     LogisticRegression(runtime=Runtime(client)).fit(*rows)
     wait_until(lambda: last_fit(client).get("ended_s"), "an end")
     shown = last_fit(client)["id"]
-    monkeypatch.setattr("dask_dml.dashboard.sender.__version__", "0.0.9")
+    monkeypatch.setattr("dask_dml._monitoring.dashboard_client.__version__", "0.0.9")
     caplog.set_level("INFO", "dask_dml")
     assert LogisticRegression(runtime=Runtime(client)).fit(*rows).gap_ < 1e-8
     wait_until(lambda: "the client has dask_dml 0.0.9, the scheduler" in caplog.text, "a reason")

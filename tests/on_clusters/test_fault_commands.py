@@ -15,8 +15,8 @@ import pytest
 from click.testing import CliRunner
 
 import dask_dml as dml
-from dask_dml.cli import main
-from dask_dml.engine.fault_events import TOPIC, FaultEvent
+from dask_dml._cli import main
+from dask_dml._engine.fault_events import TOPIC, FaultEvent
 
 DEADLINE_S = 60.0
 
@@ -61,7 +61,7 @@ def test_chaos_prints_a_row_for_each_schedule(client, store):
 
 def test_chaos_ends_with_status_1_if_bits_differ(client, store, monkeypatch):
     numbers = itertools.count()
-    monkeypatch.setattr("dask_dml.cli.cluster._fit", lambda path, client: next(numbers))
+    monkeypatch.setattr("dask_dml._cli.cluster_commands._fit", lambda path, client: next(numbers))
     result = call(
         "chaos", "--scheduler", client.scheduler.address, "--store", store,
         "--seeds", "1", "--seconds", "0.5", "--kinds", "slow", "--json", status=1,

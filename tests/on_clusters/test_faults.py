@@ -18,9 +18,9 @@ from support import clusters
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml.data.workers import FIRST_IMPORTED
-from dask_dml.engine.fault_events import TOPIC
-from dask_dml.engine.run import RoundEnded
+from dask_dml._data.compute import FIRST_IMPORTED
+from dask_dml._engine.fault_events import TOPIC
+from dask_dml._engine.loop import RoundEnded
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         armed.set()
     else:
         # Blocks are read anew every round.
-        monkeypatch.setattr("dask_dml.engine.workers.cluster.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
         callbacks.append(on_round(1, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)
@@ -168,9 +168,9 @@ def test_a_worker_that_joins_is_given_its_share(
     client, cluster, problem, descent, local, same_bits, on_round, monkeypatch, answer_s
 ):
     """Also if it is not ready when the fit first asks; it is reported once."""
-    monkeypatch.setattr("dask_dml.engine.workers.worker_registry._ANSWER_S", answer_s)
+    monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", answer_s)
     # The rounds that are left take less time than passes between two looks at a calm fleet.
-    monkeypatch.setattr("dask_dml.engine.workers.cluster._REFRESH_S", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor._REFRESH_S", 0.0)
 
     def join():
         cluster.scale(3)

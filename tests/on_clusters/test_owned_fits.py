@@ -14,7 +14,7 @@ from distributed import Client, Nanny, SpecCluster
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
-from dask_dml.data.workers import fetch_workers
+from dask_dml._data.compute import fetch_workers
 from dask_dml.errors import ClusterError, FitError, IncompatibleError
 from dask_dml.linear_model import (
     HuberRegressor,
@@ -234,7 +234,7 @@ def test_models_that_need_whole_rows_are_refused_before_data_is_read(
     client, stores, monkeypatch, model
 ):
     dataset = owned(stores, "two")
-    monkeypatch.setattr("dask_dml.engine.workers.cluster.ClusterExecutor", None)
+    monkeypatch.setattr("dask_dml._distributed.executor.ClusterExecutor", None)
     with pytest.raises(
         IncompatibleError, match=rf"{type(model).__name__}.*'bank', 'shop', 'clinic'"
     ):
@@ -244,7 +244,7 @@ def test_models_that_need_whole_rows_are_refused_before_data_is_read(
 def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
     dataset = owned(stores, "two")
     monkeypatch.setattr(
-        "dask_dml.engine.workers.worker_registry.WorkerRegistry.workers_of",
+        "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
         lambda self, owner: [] if owner == "shop" else list(self.threads),
     )
     with pytest.raises(ClusterError, match=r"'shop' has no worker.*bank-0"):

@@ -19,7 +19,7 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 from support.clusters import start_cluster
 
 import dask_dml as dml
-from dask_dml.data.workers import fetch_workers
+from dask_dml._data.compute import fetch_workers
 from dask_dml.errors import DataError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
 
@@ -247,7 +247,7 @@ def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
 def test_an_owner_without_workers_is_named_before_anything_runs(client, models, monkeypatch):
     model, dataset = models["two"], owned("two")
     monkeypatch.setattr(
-        "dask_dml.engine.workers.worker_registry.WorkerRegistry.workers_of",
+        "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
         lambda self, owner: [] if owner == "clinic" else list(self.threads),
     )
     monkeypatch.setattr("distributed.Client.persist", None)

@@ -16,8 +16,8 @@ from sklearn.pipeline import make_pipeline
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
+from dask_dml._data.compute import fetch_workers
 from dask_dml.cluster import KMeans
-from dask_dml.data.workers import fetch_workers
 from dask_dml.decomposition import PCA
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, PoissonRegressor, Ridge
@@ -83,9 +83,9 @@ def test_no_row_leaves_its_owner(
 ):
     """Neither small data, a sample, nor uneven loads bring rows to other processes."""
     expected = type(model)(**model.get_params() | {"runtime": local}).fit(*whole(target))
-    monkeypatch.setattr("dask_dml.linear_model.solving._LEAST_VALUES", 0)
+    monkeypatch.setattr("dask_dml.linear_model._fit._LEAST_VALUES", 0)
     if not fits_in_memory:
-        executor = "dask_dml.engine.workers.cluster.ClusterExecutor"
+        executor = "dask_dml._distributed.executor.ClusterExecutor"
         monkeypatch.setattr(f"{executor}._fits_in_memory", lambda _: False)
         monkeypatch.setattr(f"{executor}.memory_for_blocks", lambda *_: {})
     dataset = dml.open_dataset(stores[target], join="rows", owners=[*ROWS])
@@ -149,6 +149,6 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
 
 
 def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
-    monkeypatch.setattr("dask_dml.engine.workers.owners.PATIENCE_S", 0.1)
+    monkeypatch.setattr("dask_dml._distributed.party_workers.PATIENCE_S", 0.1)
     with pytest.raises(NoWorkersError, match=r"owner 'west' has no worker.*--name west-0"):
         dml.open_dataset(stores["two"], join="rows", owners=["north", "west"])

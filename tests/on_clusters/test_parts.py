@@ -117,7 +117,7 @@ def test_auto_brings_narrow_columns_together_and_says_why(client, problem, local
 
 
 def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits, monkeypatch):
-    monkeypatch.setattr("dask_dml.engine.workers.small_data._ROUNDS", 0)
+    monkeypatch.setattr("dask_dml._distributed.locality._ROUNDS", 0)
     X, y = in_parts(problem.X, (500, 3)).persist(), problem.lazy(problem.number, 500).persist()
     wait([X, y])
     fitted = Lasso(alpha=0.1, tol=1e-12).fit(X, y)
@@ -137,7 +137,7 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
     model = LogisticRegression(solver="block-newton")
     here = fit(model, local, dataset)
     for share in (0.0, 1e-12):
-        monkeypatch.setattr("dask_dml.engine.workers.cluster.RESIDENT_SHARE", share)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", share)
         same_bits(fit(model, None, dataset), here)
 
 

@@ -14,7 +14,7 @@ from support.clusters import workers_of
 import dask_dml as dml
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model.training import out_of_step as fit
+from dask_dml.linear_model._asynchronous import peers as fit
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from distributed import futures_of, wait
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml.data.source import WHOLE, dask_source
-from dask_dml.engine.run import FitStarted, RoundEnded
-from dask_dml.engine.survey import SurveyQuery, TargetKind
-from dask_dml.engine.workers.cluster import ClusterExecutor
+from dask_dml._data.block_source import WHOLE, dask_source
+from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._engine.data_summary import SurveyQuery, TargetKind
+from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml.linear_model import LogisticRegression, Ridge
 
 pytestmark = pytest.mark.usefixtures("quiet", "no_stealing")

@@ -12,7 +12,7 @@ import pytest
 from distributed import Client, LocalCluster, Status
 
 import dask_dml as dml
-from dask_dml.engine.workers.worker_registry import claim_cluster, restore
+from dask_dml._distributed.worker_registry import claim_cluster, restore
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
 

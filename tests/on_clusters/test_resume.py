@@ -25,7 +25,7 @@ import sys
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, SGDClassifier
-from dask_dml.runtime import RoundEnded
+from dask_dml.callbacks import RoundEnded
 from distributed import Client
 
 def stand_still(event):
@@ -44,7 +44,7 @@ with Client(processes=False, n_workers=2, threads_per_worker=1, dashboard_addres
 DIE_WRITING = """
 import os, signal, sys
 import dask_dml as dml
-import dask_dml.data.storage.store as store
+import dask_dml._data.zarr.store as store
 from dask_dml.linear_model import LogisticRegression
 
 seal, calls = store.seal, []

@@ -16,7 +16,8 @@ from support.clusters import wait_until
 
 from dask_dml.chaos import compare
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.model_selection import GridSearchCV, cross_val_predict, keeping
+from dask_dml.model_selection import GridSearchCV, cross_val_predict
+from dask_dml.model_selection import _cache as keeping
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 

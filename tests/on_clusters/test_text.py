@@ -9,7 +9,7 @@ from support.bits import same_bits
 
 from dask_dml.chaos import compare
 from dask_dml.errors import ModelError
-from dask_dml.feature_extraction.embedding import _load_once
+from dask_dml.feature_extraction._embedding import _load_once
 from dask_dml.feature_extraction.text import TextEmbedder, TfidfVectorizer
 from dask_dml.linear_model import LogisticRegression
 

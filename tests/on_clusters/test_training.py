@@ -17,9 +17,9 @@ from scipy.sparse import csr_array
 from support.namespaces import ip, network_namespace
 
 import dask_dml as dml
+from dask_dml._asynchronous.membership import Directory
+from dask_dml._asynchronous.transport.nats_broker import LocalBroker
 from dask_dml.chaos import Chaos
-from dask_dml.engine.members.directory import Directory
-from dask_dml.engine.transport.broker import LocalBroker
 from dask_dml.errors import WireError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 

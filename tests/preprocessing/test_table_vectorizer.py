@@ -19,9 +19,9 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 import dask_dml as dml
+from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LinearRegression, LogisticRegression
-from dask_dml.matrix.categorical import CategoricalBlock
 from dask_dml.preprocessing import TableVectorizer
 
 N = 2000

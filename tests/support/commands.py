@@ -6,7 +6,7 @@ import json
 
 from click.testing import CliRunner
 
-from dask_dml.cli import main
+from dask_dml._cli import main
 
 
 def call(*arguments, status=0):

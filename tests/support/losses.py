@@ -7,10 +7,9 @@ from functools import partial
 import numpy as np
 from scipy.special import xlogy
 
-from dask_dml.engine.survey import EncodedBlock
-from dask_dml.linear_model.kernels.losses import row_terms
-from dask_dml.linear_model.objective.blocks import sum_by_blas
-from dask_dml.linear_model.objective.losses import (
+from dask_dml._engine.data_summary import EncodedBlock
+from dask_dml._loss.kernels import row_terms
+from dask_dml._loss.losses import (
     LARGEST_SCORE,
     GammaLoss,
     HuberLoss,
@@ -23,6 +22,7 @@ from dask_dml.linear_model.objective.losses import (
     SquaredLoss,
     TweedieLoss,
 )
+from dask_dml.linear_model._objective.block_sums import sum_by_blas
 
 
 def evaluate(loss, scores, target, order):

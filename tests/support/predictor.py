@@ -1,7 +1,9 @@
 """Makes the weights of the predictor of lost workers.
 
-``PYTHONPATH=tests python -m support.predictor dask_dml/engine/watching/predictor.json`` takes 10
-minutes. It records processes that use memory as workers do, and kills them at 95 % of a limit, as a
+``PYTHONPATH=tests python -m support.predictor dask_dml/_distributed/faults/predictor.json``
+takes 10 minutes.
+
+It records processes that use memory as workers do, and kills them at 95 % of a limit, as a
 nanny does. Half of them are held out to measure the predictor, and the one-line rule beside it.
 """
 
@@ -23,7 +25,7 @@ import numpy as np
 import pandas as pd
 import psutil
 
-from dask_dml.engine.watching.membership import (
+from dask_dml._distributed.faults.detector import (
     FEATURES,
     HORIZON_S,
     KILLED_SHARE,
@@ -32,7 +34,7 @@ from dask_dml.engine.watching.membership import (
     expand,
     time_left_s,
 )
-from dask_dml.engine.watching.policy import FaultPolicy
+from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml.linear_model import LogisticRegression
 
 N_PROCESSES = 12

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dask_dml.engine.query import Block
-from dask_dml.engine.survey import TARGET, EncodedTarget
-from dask_dml.linear_model.objective.queries import LinearSurveyQuery
+from dask_dml._engine.data_summary import TARGET, EncodedTarget
+from dask_dml._engine.query import Block
+from dask_dml.linear_model._objective.queries import LinearSurveyQuery
 
 
 def encoded_block(X, target, weight=None, held_out=None, number=0):

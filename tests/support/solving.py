@@ -6,19 +6,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from dask_dml.engine.solver import StoredState
-from dask_dml.engine.survey import TargetKind, survey_block
-from dask_dml.linear_model.objective import (
-    L2Penalty,
-    LogisticLoss,
-    MultinomialLoss,
-    PoissonLoss,
-    Problem,
-    SquaredLoss,
-    block_statistics,
-)
-from dask_dml.linear_model.objective.request import Ask
-from dask_dml.linear_model.solvers import Goal
+from dask_dml._engine.data_summary import TargetKind, survey_block
+from dask_dml._engine.solver import StoredState
+from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.request import Ask
+from dask_dml.linear_model._solvers.protocol import Goal
 
 SQUARES = L2Penalty(1.0)
 

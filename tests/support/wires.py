@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from dask_dml.engine.transport.wires.protocol import Handler, Message, decode, encode
+from dask_dml._asynchronous.transport.message import Handler, Message, decode, encode
 
 
 class MemoryNetwork:

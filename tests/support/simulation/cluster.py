@@ -21,7 +21,7 @@ from typing import Any
 
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml.engine.watching.membership import (
+from dask_dml._distributed.faults.detector import (
     PROBE_S,
     TICK_S,
     Action,
@@ -32,7 +32,7 @@ from dask_dml.engine.watching.membership import (
     Recover,
     Suspect,
 )
-from dask_dml.engine.watching.policy import FaultPolicy
+from dask_dml._distributed.faults.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.machines import RESTART_S, Machine, Network, Process, Task, TaskKey
 from support.simulation.schedule import PARTITIONS, Fault

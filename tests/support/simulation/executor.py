@@ -13,15 +13,15 @@ from unittest import mock
 
 import numpy as np
 
-from dask_dml.arrays import Array
-from dask_dml.data.source import Source
-from dask_dml.engine.fault_events import FaultEvent
-from dask_dml.engine.local import LocalExecutor
-from dask_dml.engine.members.directory import Trained, Trainer
-from dask_dml.engine.members.hosting import TrainingQuery
-from dask_dml.engine.query import Query, RoundResult
-from dask_dml.linear_model.objective.queries import SumsOfBlocks
-from dask_dml.linear_model.objective.request import Request
+from dask_dml._asynchronous.membership import Trained, Trainer
+from dask_dml._asynchronous.runner import TrainingQuery
+from dask_dml._data.block_source import Source
+from dask_dml._engine.fault_events import FaultEvent
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.query import Query, RoundResult
+from dask_dml._utils.typing import Array
+from dask_dml.linear_model._objective.queries import SumsOfBlocks
+from dask_dml.linear_model._objective.request import Request
 from support.simulation.programs import n_gradients
 from support.simulation.training import SimulatedTraining
 
@@ -58,7 +58,7 @@ class Machines:
 
     def run_local_fits(self) -> Any:
         """Have fits with ``client="local"`` run on these machines, in a ``with`` statement."""
-        return mock.patch("dask_dml.runtime.LocalExecutor", partial(SimulatedExecutor, self))
+        return mock.patch("dask_dml._base.runtime.LocalExecutor", partial(SimulatedExecutor, self))
 
 
 class SimulatedExecutor(LocalExecutor):

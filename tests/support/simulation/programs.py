@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dask_dml.engine.members.directory import (
+from dask_dml._asynchronous.membership import (
     DIRECTORY,
     Call,
     Directory,
@@ -19,11 +19,11 @@ from dask_dml.engine.members.directory import (
     Start,
     Until,
 )
-from dask_dml.engine.survey import EncodedBlock
-from dask_dml.engine.transport.wires.protocol import Message
-from dask_dml.linear_model.objective.request import Ask, Request
-from dask_dml.linear_model.solvers.subsampled import GRAM_COST
-from dask_dml.linear_model.training.asynchronous import BlockEvaluation
+from dask_dml._asynchronous.transport.message import Message
+from dask_dml._engine.data_summary import EncodedBlock
+from dask_dml.linear_model._asynchronous.incremental_newton import BlockEvaluation
+from dask_dml.linear_model._objective.request import Ask, Request
+from dask_dml.linear_model._solvers.subsampled import GRAM_COST
 from support.simulation.clock import VirtualClock
 
 

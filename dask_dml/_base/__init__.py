@@ -1,0 +1,1 @@
+"""What all estimators share: the base class, the runtime, persistence and output containers."""

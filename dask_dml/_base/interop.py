@@ -1,0 +1,119 @@
+"""Tells which estimators take lazy data, and converts it to pandas, NumPy or SciPy for the rest."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+import scipy.sparse
+from dask.base import is_dask_collection
+from sklearn import get_config
+from sklearn.base import MetaEstimatorMixin
+from sklearn.compose import ColumnTransformer
+from sklearn.pipeline import Pipeline
+from sklearn.utils.validation import has_fit_parameter
+
+from dask_dml._data.compute import run
+from dask_dml._data.dask_collections import is_dask_frame, settle_frames, unwrap_array
+from dask_dml._data.inputs import open_rows
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml.errors import IncompatibleError
+
+
+def takes_lazy_data(value: Any) -> bool:
+    """Return whether all estimators in a value, such as a pipeline or a grid, are made for Dask.
+
+    These are the classes of this package and of modules such as ``xgboost.dask``, with subclasses.
+    """
+    if isinstance(value, Mapping):
+        return takes_lazy_data([*value.values()])
+    if isinstance(value, list | tuple) or (isinstance(value, np.ndarray) and value.dtype == object):
+        return all(map(takes_lazy_data, value))
+    if type(value) is Pipeline:
+        return takes_lazy_data(value.steps)
+    if not (hasattr(value, "fit") and hasattr(value, "get_params")):
+        return not hasattr(value, "fit")
+    modules = {name for kind in type(value).__mro__ for name in kind.__module__.split(".")}
+    if modules.isdisjoint({"dask", "dask_dml", "dask_ml"}):
+        return False
+    # Wrappers and searches convert the data for the estimators in them.
+    converts = isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer)
+    return converts or takes_lazy_data(value.get_params(deep=False))
+
+
+def to_memory(*given: Any) -> list[Any]:
+    """Compute lazy values together, as pandas, NumPy or SciPy objects; return others as they are.
+
+    A dataset becomes its features: a DataFrame if they are dense and have names.
+    """
+    opened = [_open(values) for values in given]
+    lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
+    # Without optimisation, what the graphs share is computed once.
+    tasks = [np.array(opened[n].to_delayed(optimize_graph=False)).tolist() for n in lazy]
+    computed = list(given)
+    for n, parts in zip(lazy, run(tasks, is_local=False) if tasks else (), strict=True):
+        if is_dask_frame(opened[n]):
+            from dask.dataframe.dispatch import concat
+
+            computed[n] = concat(parts)  # which, unlike pandas, unites the categories
+        else:
+            rows = open_rows(given[n])
+            names = None if rows.dataset is None else rows.names
+            computed[n] = as_standard(_join(parts, axis=0), names)
+    return computed
+
+
+def as_standard(X: Any, names: Any = None) -> Any:
+    """Convert a block of codes to a CSR matrix, and a dense block with names to a DataFrame."""
+    if isinstance(X, CategoricalBlock):
+        return X.to_csr()
+    is_named = names is not None and isinstance(X, np.ndarray)
+    return pd.DataFrame(X, columns=names) if is_named else X
+
+
+def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> dict[str, Any]:
+    """Add a dataset's sample weights to the fit parameters, unless those already have weights."""
+    name, last = "sample_weight", estimator
+    if weights is None or any(key.endswith(name) for key in params):
+        return dict(params)
+    if get_config()["enable_metadata_routing"]:
+        return {**params, name: weights}
+    prefix = ""
+    while isinstance(last, Pipeline):
+        prefix, last = f"{prefix}{last.steps[-1][0]}__", last.steps[-1][1]
+    if has_fit_parameter(last, name):
+        return {**params, prefix + name: weights}
+    if not takes_lazy_data(last):
+        message = f"{type(last).__name__}.fit takes no {name}, so it ignores those of the dataset"
+        warnings.warn(message, UserWarning, stacklevel=2)
+    return dict(params)
+
+
+def _open(values: Any) -> Any:
+    """Return lazy values as a dask collection, and other values unchanged."""
+    if is_dask_frame(values):
+        return settle_frames(values)[0]
+    rows = open_rows(values) if hasattr(values, "feature_names") else None
+    if rows is None or rows.dataset is None:
+        is_array = isinstance(values, da.Array) or hasattr(values, "chunks")
+        return unwrap_array(values, "X") if is_array else values
+    if hasattr(values, "owners"):
+        raise IncompatibleError(
+            f"rows of {values.url} stay with their owners, and code of other packages needs them "
+            "in this process: use an estimator of dask_dml and the name of a score"
+        )
+    return values.X
+
+
+def _join(parts: Any, axis: int) -> Any:
+    """Concatenate the blocks of an array, given as nested lists with one level per axis."""
+    if not isinstance(parts, list):
+        return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
+    blocks = [_join(part, axis + 1) for part in parts]
+    if any(map(scipy.sparse.issparse, blocks)):
+        return (scipy.sparse.hstack if axis else scipy.sparse.vstack)(blocks, format="csr")
+    return blocks[0] if axis and len(blocks) == 1 else np.concatenate(blocks, axis=axis)

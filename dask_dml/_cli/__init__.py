@@ -1,0 +1,58 @@
+"""The command line: `dask dml ...`.
+
+Every `dask` command imports this module, so it must import quickly. The commands are loaded when
+one of them is used.
+"""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import click
+
+
+class Commands(click.Group):
+    """A group that loads its commands when needed, and reports their errors in one line."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return [*super().list_commands(ctx), *_commands()]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return _commands().get(cmd_name) or super().get_command(ctx, cmd_name)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        from dask_dml._cli.common import FAILURES, one_line, say
+
+        def shorten(message: object) -> str:
+            return one_line(message, self.get_command(ctx, ctx.invoked_subcommand or ""))
+
+        with warnings.catch_warnings():
+            warnings.showwarning = lambda message, *_, **__: say(f"Warning: {shorten(message)}")
+            try:
+                return super().invoke(ctx)
+            except BrokenPipeError:
+                raise
+            except FAILURES as error:
+                say(f"Error: {shorten(error)}")
+                ctx.exit(1)
+
+
+def _commands() -> dict[str, click.Command]:
+    from dask_dml._cli import cluster_commands, dataset_commands, model_commands
+
+    modules = (model_commands, dataset_commands, cluster_commands)
+    found = (value for module in modules for value in vars(module).values())
+    return {str(value.name): value for value in found if isinstance(value, click.Command)}
+
+
+_SETTINGS = {"help_option_names": ["-h", "--help"], "show_default": True}
+
+
+@click.group(name="dml", cls=Commands, context_settings=_SETTINGS)
+def main() -> None:
+    """Fit models on Zarr data of any size.
+
+    Stores are paths or fsspec URLs such as s3://bucket/flights.zarr. Results go to stdout,
+    progress to stderr. The exit status is 0, 1 (it failed, and one line says why) or 2 (bad usage).
+    """

@@ -1,0 +1,167 @@
+"""Options, clusters and output that the commands of `dask dml` share."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from importlib.util import find_spec
+from itertools import islice
+from typing import Any, TypeVar
+
+import click
+from distributed import CancelledError, Client, KilledWorker, LocalCluster
+from distributed.security import Security
+
+from dask_dml._engine.blas import blas_environment
+from dask_dml._utils.display import plain_json
+from dask_dml.errors import ClusterError, DaskDMLError
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+# Errors that users can fix, which are shown as one line. Other errors are bugs, with a traceback.
+FAILURES = (
+    DaskDMLError,
+    OSError,
+    ImportError,
+    ValueError,
+    MemoryError,
+    KilledWorker,
+    CancelledError,
+)
+_NAMES_SHOWN = 10
+
+
+def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
+    """Make an option that functions read by `value_of`, and that commands do not get."""
+
+    def keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
+        ctx.meta[str(parameter.name)] = value
+
+    return click.option(*names, expose_value=False, callback=keep, **settings)
+
+
+def value_of(name: str) -> Any:
+    """Return the value of a shared option of the command that runs."""
+    return click.get_current_context().meta[name]
+
+
+json_option = shared_option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+overwrite_option = click.option("--overwrite", is_flag=True, help="Replace what is there.")
+
+
+def columns_option(name: str, help: str) -> Callable[[Command], Command]:
+    """Make an option that names a column and may be repeated."""
+    return click.option(name, multiple=True, metavar="COLUMN", help=f"{help} Repeatable.")
+
+
+def cluster_options(command: Command) -> Command:
+    """Add the options `--scheduler` and `--workers`, which `use_cluster` follows."""
+    place = "Compute on the cluster of this scheduler, such as tcp://10.0.0.1:8786."
+    number = "Compute on N worker processes, started on this machine."
+    add_workers = shared_option("--workers", type=click.IntRange(min=1), metavar="N", help=number)
+    return shared_option("--scheduler", metavar="ADDRESS", help=place)(add_workers(command))
+
+
+def use_cluster(default_workers: int | None = None) -> Client | None:
+    """Compute on the cluster of `cluster_options` from now on, or else in this process.
+
+    With ``default_workers``, that many are started if there are no options.
+    """
+    scheduler, workers = value_of("scheduler"), value_of("workers")
+    if scheduler is not None and workers is not None:
+        raise click.UsageError("use --scheduler or --workers, not both")
+    workers = workers or default_workers
+    if scheduler is None and workers is None:
+        return None
+    return click.get_current_context().with_resource(open_cluster(scheduler, workers))
+
+
+@contextmanager
+def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -> Iterator[Client]:
+    """Connect to a scheduler, or start workers on this machine, with options of `LocalCluster`."""
+    with ExitStack() as opened:
+        if scheduler is None:
+            say(f"starting {n_workers} workers")
+            options |= {"dashboard_address": ":0", "env": blas_environment()}
+            cluster: Any = opened.enter_context(LocalCluster(n_workers=n_workers, **options))
+        else:
+            say(f"connecting to {scheduler}")
+            certificate = getattr(Security(), "tls_client_cert", None)
+            if scheduler.startswith("tls://") and certificate is None:
+                raise ClusterError(
+                    f"{scheduler} needs certificates: set distributed.comm.tls in Dask's "
+                    "configuration; see https://distributed.dask.org/en/stable/tls.html"
+                )
+            cluster = scheduler
+        client = opened.enter_context(Client(cluster))
+        if find_spec("bokeh") is not None:
+            say(f"dashboard: {client.dashboard_link}")
+        yield client
+
+
+def say(line: str) -> None:
+    """Print a line on stderr."""
+    click.echo(line, err=True)
+
+
+def one_line(message: object, command: click.Command | None) -> str:
+    """Format a message as one line that names options of a command, not arguments of Python.
+
+    ``missing='drop'`` becomes ``--missing drop``, if the command has such an option.
+    """
+    text = " ".join(str(message).split()) or type(message).__name__
+    for option in () if command is None else command.params:
+        if isinstance(option, click.Option):
+            argument = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
+            text = re.sub(argument, partial(_as_option, option.opts[0]), text)
+    return text.replace("pass --", "use --")
+
+
+def _as_option(option: str, argument: re.Match[str]) -> str:
+    if argument[1] == "True":
+        return option
+    values = re.findall(r"'([^']*)'", argument[1]) or ["..."]
+    is_plain = re.compile(r"[\w.-]+").fullmatch
+    return " ".join(f"{option} {value if is_plain(value) else repr(value)}" for value in values)
+
+
+def wants_json() -> bool:
+    """Whether the command has the option `--json`."""
+    return bool(value_of("as_json"))
+
+
+def print_result(facts: Any, text: str | None = None) -> None:
+    """Print a result on stdout: as JSON if asked for, or else as text.
+
+    Without a text, the result is a dict, which has a line for each fact. Nan and infinity are null
+    in JSON.
+    """
+    plain = plain_json(facts)
+    if wants_json():
+        text = json.dumps(plain, indent=2, allow_nan=False)
+    elif text is None:
+        width = max(map(len, plain)) + 2
+        text = "\n".join(f"{k.replace('_', ' '):<{width}}{_text(v)}" for k, v in plain.items())
+    click.echo(text)
+
+
+def _text(value: Any) -> str:
+    if value is None:
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}"
+    if isinstance(value, float):
+        return f"{value:.10g}"
+    if isinstance(value, list):
+        # Booleans in a list are classes, not answers to a question.
+        items = (str(item) if isinstance(item, bool) else _text(item) for item in value)
+        shown = ", ".join(islice(items, _NAMES_SHOWN))
+        return f"{shown}, ... ({len(value)})" if len(value) > _NAMES_SHOWN else shown or "none"
+    if isinstance(value, dict):
+        return "; ".join(f"{name}: {_text(item)}" for name, item in value.items())
+    return str(value)

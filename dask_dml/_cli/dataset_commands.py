@@ -1,0 +1,247 @@
+"""The commands of `dask dml` on datasets: ingest, info, repartition, profile, compare."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+import click
+import pandas as pd
+from dask.utils import parse_bytes
+
+from dask_dml._cli.common import (
+    cluster_options,
+    columns_option,
+    json_option,
+    overwrite_option,
+    print_result,
+    say,
+    use_cluster,
+    wants_json,
+)
+from dask_dml._data.chunking import Layout
+from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.io.ingest import ingest
+from dask_dml._data.zarr.atomic_write import load_arrays
+from dask_dml._utils.paths import without_secrets
+from dask_dml.errors import StoreFormatError
+from dask_dml.inspection._profile import compare, profile
+
+
+def _parse_chunks(value: str) -> str | int | tuple[int, ...]:
+    if value == "auto":
+        return value
+    parts = value.split(",")
+    if len(parts) > 2 or not all(part.strip().isdecimal() for part in parts):
+        raise click.BadParameter(f"{value!r} is not auto, ROWS or ROWS,COLUMNS")
+    sizes = tuple(int(part) for part in parts)
+    return sizes if len(sizes) == 2 else sizes[0]
+
+
+def _parse_bytes(value: str) -> int:
+    try:
+        return int(parse_bytes(value))
+    except ValueError as error:
+        raise click.BadParameter(f"{value!r} is not a number of bytes, such as 500MB") from error
+
+
+layout_option = partial(
+    click.option,
+    "--layout",
+    type=click.Choice(["horizontal", "vertical", "hybrid"]),
+    help="How blocks cut the data: by rows, by columns, or both.",
+)
+chunks_option = click.option(
+    "--chunks",
+    default="auto",
+    metavar="auto|ROWS|ROWS,COLUMNS",
+    type=_parse_chunks,
+    help="Size of a block; auto makes blocks of about 32 MB.",
+)
+
+
+@click.command("ingest")
+@click.argument("sources", nargs=-1, required=True)
+@click.argument("store")
+@click.option(
+    "--target",
+    help="Column to predict. Leave it out for svmlight files, and with --ids if another owner has "
+    "the target.",
+)
+@columns_option("--drop", "Leave a column out.")
+@columns_option("--one-hot", "Replace a column by an indicator for each of its values.")
+@columns_option("--categorical", "Like --one-hot, but stored as one number a row, for many values.")
+@click.option("--ids", metavar="COLUMN", help="Column that names the rows.")
+@click.option("--sample-weight", metavar="COLUMN", help="Column that weights the rows.")
+@click.option(
+    "--missing",
+    type=click.Choice(["error", "drop", "keep"]),
+    default="error",
+    help="Refuse missing values, drop their rows, or store NaN.",
+)
+@click.option(
+    "--dtype",
+    type=click.Choice(["float32", "float64"]),
+    help="Type of the features; by default float32 if all numeric columns are, else float64.",
+)
+@click.option(
+    "--format",
+    type=click.Choice(["csv", "parquet", "svmlight"]),
+    help="Format of the files; by default their suffix decides.",
+)
+@click.option("--sep", help="Separator of the columns of CSV files; by default it is detected.")
+@click.option("--decimal", help="Decimal point of CSV files; by default it is detected.")
+@click.option("--thousands", help="Separator of thousands in CSV files; by default it is detected.")
+@click.option("--encoding", help="Encoding of CSV files; by default it is detected.")
+@click.option(
+    "--na-values",
+    multiple=True,
+    metavar="TEXT",
+    help="Text that stands for a missing value in CSV files. Repeatable.",
+)
+@layout_option(default="horizontal")
+@chunks_option
+@overwrite_option
+@json_option
+def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
+    """Turn CSV, Parquet or svmlight files into a dataset.
+
+    SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
+    """
+    say(f"reading {', '.join(sources)}")
+    started = time.perf_counter()
+    source = sources[0] if len(sources) == 1 else list(sources)
+    dataset = ingest(source, store, sep="\t" if sep == r"\t" else sep, **options)
+    say(f"wrote {dataset.url} in {time.perf_counter() - started:.1f} s")
+    _print_dataset(dataset)
+
+
+@click.command("info")
+@click.argument("store")
+@cluster_options
+@json_option
+def info_command(store: str) -> None:
+    """Describe a dataset or a model.
+
+    For a dataset this includes the arrangement of its blocks, their size on each worker, and
+    advice. `dask dml profile` has statistics of the columns.
+    """
+    try:
+        dataset = open_dataset(store)
+    except StoreFormatError as error:
+        try:
+            attributes = load_arrays(store)[1]
+        except StoreFormatError:
+            raise error from None
+        print_result(attributes)
+    else:
+        use_cluster()
+        _print_dataset(dataset)
+
+
+@click.command("repartition")
+@click.argument("store")
+@click.argument("target")
+@layout_option(required=True)
+@chunks_option
+@click.option(
+    "--memory",
+    metavar="BYTES",
+    type=_parse_bytes,
+    help="Memory for blocks in this process, or in each worker, such as 500MB; by default half of "
+    "the free memory, or three tenths of a worker's limit.",
+)
+@cluster_options
+@overwrite_option
+@json_option
+def repartition_command(
+    store: str, target: str, layout: Layout, chunks: Any, memory: int | None, overwrite: bool
+) -> None:
+    """Write the dataset at STORE to TARGET with another layout or other blocks.
+
+    After an interruption the same command resumes the copy.
+    """
+    dataset = open_dataset(store)
+    started = time.perf_counter()
+    use_cluster()
+    say(f"copying {dataset.url}")
+    copied = dataset.repartition(target, layout, chunks, overwrite, memory_bytes=memory)
+    say(f"wrote {copied.url} in {time.perf_counter() - started:.1f} s")
+    _print_dataset(copied)
+
+
+def _print_dataset(dataset: Dataset) -> None:
+    """Print a dataset's description and size: everything as JSON, otherwise the main facts."""
+    grid, n_values, found = dataset.grid, dataset.n_values, dataset.overview()
+    facts = {
+        "kind": "dataset",
+        "url": dataset.url,
+        "n_rows": dataset.n_rows,
+        "n_columns": dataset.n_columns,
+        "dtype": str(dataset.X.dtype),
+        "storage": dataset.storage,
+        "values": n_values,
+        "density": None if n_values is None else n_values / (dataset.n_rows * dataset.n_columns),
+        "layout": dataset.layout,
+        "grid": grid.shape,
+        "block": [grid.row_chunks[0], grid.column_chunks[0]],
+        "target": dataset.target,
+        "classes": dataset.classes,
+        "has_sample_weight": dataset.sample_weight is not None,
+        "has_ids": dataset.ids is not None,
+        "feature_names": dataset.feature_names,
+    }
+    if wants_json():
+        sizes = asdict(found)
+        facts |= {"bytes": sizes.pop("total_bytes"), **sizes}
+        print_result({**facts, "row_chunks": grid.row_chunks, "column_chunks": grid.column_chunks})
+        return
+    print_result({**facts, **found.lines()})
+    for sentence in found.advice:
+        click.echo(f"\nadvice: {sentence}")
+
+
+@click.command("profile")
+@click.argument("store")
+@cluster_options
+@json_option
+def profile_command(store: str) -> None:
+    """Summarise the columns and blocks of a dataset.
+
+    One pass over the data computes counts, moments and quantiles of each column, the share of each
+    class, and the blocks that differ from the rest. --json has every block too.
+    """
+    say(f"reading {without_secrets(store)}")
+    use_cluster()
+    found = profile(store)
+    tables = ("columns", "class_shares", "target", "outliers", "blocks")
+    facts = {"source": found.source, "n_rows": found.n_rows}
+    print_result(facts | {name: _records(getattr(found, name)) for name in tables}, repr(found))
+
+
+@click.command("compare")
+@click.argument("old")
+@click.argument("new")
+@cluster_options
+@json_option
+def compare_command(old: str, new: str) -> None:
+    """Measure how a NEW dataset has drifted from an OLD one.
+
+    One pass over each dataset computes the population stability index of each column, differences
+    of means, variances and missing shares, and changes of the target. The largest come first.
+    """
+    say(f"reading {old} and {new}")
+    use_cluster()
+    drift = compare(old, new)
+    tables = {"columns": _records(drift.columns), "target": _records(drift.target)}
+    print_result({"old": drift.old, "new": drift.new, **tables}, repr(drift))
+
+
+def _records(table: pd.DataFrame | None) -> list[dict[Any, Any]] | None:
+    """Convert a table to records, with the index if it has a name."""
+    if table is None:
+        return None
+    named = table if table.index.names == [None] else table.reset_index()
+    return named.to_dict("records")

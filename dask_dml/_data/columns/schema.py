@@ -1,0 +1,386 @@
+"""The training schema of a table, and the check of later batches against it.
+
+A batch is all rows of one call. Its partitions are inspected while they are encoded and judged
+together, since a column may well be empty in one partition of sorted data.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from dask.delayed import delayed
+
+from dask_dml._data.columns import parse_text
+from dask_dml._data.columns.encoders import (
+    Encoder,
+    FrameEncoder,
+    LevelEncoder,
+    NamedBlock,
+    NumberEncoder,
+    Rows,
+    TableEncoder,
+    TimeEncoder,
+)
+from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberForm
+from dask_dml._data.columns.select_encoder import Choice
+from dask_dml._data.columns.summaries import ColumnSummary, TableSummary, release_unused_memory
+from dask_dml._data.compute import run
+from dask_dml._data.dask_collections import (
+    EncodedRows,
+    FrameEncoding,
+    is_dask_frame,
+    map_partitions,
+)
+from dask_dml._data.dtypes import ANY_FORM, Column, as_text, is_missing_value, plain_column
+from dask_dml._data.io.notation import Notation
+from dask_dml._data.parse_warnings import (
+    PartitionFindings,
+    describe_columns,
+    say_unread,
+    warn_of_columns,
+)
+from dask_dml.errors import DataError
+
+# A column without any usable value is reported if, by the training frequencies, that is less likely
+# than `_UNLIKELY`. Frequencies are floored at `_RAREST`, so a batch of fewer than five rows, such
+# as a single request, is never reported.
+_UNLIKELY, _RAREST = 1e-3, 0.25
+# Distinct values of a column that one partition reports.
+_MOST_VALUES = 1_000
+# Key in a partition's `attrs` that holds its number and the number of partitions.
+_NUMBER = "dml-partition"
+_MARKS = {".": "a decimal point", ",": "a decimal comma"}
+
+
+@dataclass(frozen=True)
+class ColumnSchema:
+    """What a column was like in training, beyond what its encoder holds.
+
+    ``missing`` and ``rare`` are the fractions of rows without a value and with a category that has
+    no feature. ``has_unread`` says that some values could not be read, and ``is_guess`` that the
+    decimal mark was guessed. ``has_offset`` and ``is_duration`` are None if they are not checked.
+    The defaults accept every batch; they apply to models that were saved without a schema.
+    """
+
+    missing: float = 1.0
+    rare: float = 1.0
+    has_unread: bool = False
+    is_guess: bool = False
+    has_offset: bool | None = None
+    is_duration: bool | None = None
+
+
+def learn_schema(
+    choices: Sequence[Choice], table: TableSummary, notations: Mapping[str, Notation]
+) -> tuple[list[Choice], dict[str, ColumnSchema]]:
+    """Return the choices with encoders that read text in the training notation, and the schema."""
+    adapted, schema = [], {}
+    for choice in choices:
+        name, encoder = choice.column, choice.encoder
+        notation = notations.get(name, Notation())
+        if isinstance(encoder, NumberEncoder) and encoder.form == ANY_FORM:
+            encoder = replace(encoder, form=NumberForm(notation.decimal))
+        elif isinstance(encoder, TimeEncoder) and encoder.form == ISO:
+            encoder = replace(encoder, form=notation.time)
+        adapted.append(replace(choice, encoder=encoder))
+        if encoder is not None:
+            learned = _learn_column(encoder, table.columns[name], table.n_rows, notation)
+            schema[name] = replace(learned, has_unread=bool(choice.unread))
+    return adapted, schema
+
+
+def _learn_column(
+    encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
+) -> ColumnSchema:
+    levels = encoder.levels if isinstance(encoder, LevelEncoder) else ()
+    n_missing = column.n_missing + sum(column.levels[x] for x in MISSING_MARKS.difference(levels))
+    n_rare = n_rows - n_missing - sum(column.levels[each] for each in levels)
+    schema = ColumnSchema(n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess)
+    if isinstance(encoder, NumberEncoder):
+        is_duration = encoder.form == DURATION
+        has_both = column.type == "mixed" or (
+            is_duration and _has_bare_numbers([*column.text.known])
+        )
+        return replace(schema, is_duration=None if has_both else is_duration)
+    if isinstance(encoder, TimeEncoder) and encoder.zone is None:
+        offsets = {parse_text.has_offset(each) for each in column.text.known if _is_time(each)}
+        offsets = offsets or {notation.has_offset}
+        return replace(schema, has_offset=offsets.pop() if len(offsets) == 1 else None)
+    return schema
+
+
+def _is_time(text: str) -> bool:
+    return re.search(r"\d{4}", text) is not None
+
+
+class _Finding(NamedTuple):
+    """What is odd about a column in one partition.
+
+    ``n_unusable`` is the number of rows if none has a usable value, and otherwise 0. ``n_odd`` rows
+    have a value that cannot be read or is not a known category; ``values`` counts the most frequent
+    of these. ``hint`` says that values are of another kind than in training.
+    """
+
+    n_unusable: int
+    n_odd: int
+    values: Mapping[str, int]
+    expected: str
+    hint: str
+
+
+@dataclass(frozen=True)
+class BatchCheck:
+    """Compares a batch with the training schema, and warns of mismatches or ``raises``.
+
+    ``misread`` has the mismatches that are known before any row is read; see `reconcile`.
+    """
+
+    schema: Mapping[str, ColumnSchema]
+    raises: bool
+    misread: Mapping[str, str] = field(default_factory=dict)
+
+    def inspect(
+        self, findings: dict[str, Any], encoder: Encoder, values: Column, unusable: Rows
+    ) -> None:
+        """Add what is odd about a column of one partition to the findings."""
+        n_unusable = int(np.count_nonzero(unusable))
+        is_unusable = 0 < n_unusable == len(unusable)
+        # A few unseen categories are normal, but unreadable numbers or times are not.
+        is_counted = is_unusable or (n_unusable and encoder.expected)
+        odd = _count_values(values, unusable) if is_counted else Counter()
+        hint = _compare_kinds(encoder, self.schema[encoder.column], values)
+        if is_unusable or odd or hint:
+            frequent = dict(odd.most_common(_MOST_VALUES))
+            finding = _Finding(
+                n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint
+            )
+            findings[encoder.column] = tuple(finding)  # workers send plain values
+
+    def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
+        """Describe the mismatches by column, given the rows and the findings of each partition."""
+        n_rows = sum(n for n, _ in parts)
+        facts, is_error = dict(self.misread), bool(self.misread)
+        for name in dict.fromkeys(name for _, findings in parts for name in findings):
+            own = [_Finding(*findings[name]) for _, findings in parts if name in findings]
+            schema, unread = self.schema[name], _describe_unread(own, n_rows)
+            hint, unusable = max(each.hint for each in own), _describe_unusable(own, n_rows, schema)
+            is_error |= bool(hint or unusable or (unread and not schema.has_unread))
+            if fact := "; ".join(filter(None, [facts.get(name), hint, unread or unusable])):
+                facts[name] = fact
+        if self.raises and is_error:
+            raise DataError(
+                describe_columns(
+                    facts,
+                    "X does not match the training data. Correct it, fit again, or accept it with "
+                    "TableVectorizer(on_mismatch='warn').",
+                )
+            )
+        return facts
+
+
+def _count_values(values: Column, unusable: Rows) -> Counter[str]:
+    """Count the values in some rows, without those that stand for missing ones."""
+    rows = np.flatnonzero(unusable)
+    if isinstance(values, list):
+        given = [values[row] for row in rows]
+    else:
+        given = values.iloc[rows].dropna().tolist()
+    return Counter(
+        repr(value) if isinstance(value, str) else str(value)
+        for value in given
+        if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS)
+    )
+
+
+def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
+    """Return the most frequent odd value, and the number of distinct ones (0 if unknown)."""
+    values: Counter[str] = Counter()
+    for each in findings:
+        values.update(each.values)
+    is_known = max(len(each.values) for each in findings) < _MOST_VALUES
+    return max(values, key=lambda value: (values[value], value)), len(values) * is_known
+
+
+def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
+    n_odd, expected = sum(each.n_odd for each in findings), findings[0].expected
+    if not (n_odd and expected):
+        return ""
+    example, n_values = _most_frequent(findings)
+    return f"{say_unread(n_odd, n_rows, n_values, example)}; give {expected}"
+
+
+def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
+    """Describe a column without any usable value, unless the training data makes that likely."""
+    if sum(each.n_unusable for each in findings) < n_rows:
+        return ""
+    n_unseen = 0 if findings[0].expected else sum(each.n_odd for each in findings)
+    chance = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
+    if chance * max(schema.rare, _RAREST) ** n_unseen > _UNLIKELY:
+        return ""
+    if not n_unseen:
+        share = math.ceil(100 * (1 - schema.missing))
+        return f"empty in all {n_rows:,} rows, but {share} % of the training rows had a value"
+    return (
+        f"only unseen categories, such as {_most_frequent(findings)[0]}, in {n_rows:,} rows; write "
+        "them as in the training data"
+    )
+
+
+def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
+    """Return a hint if values are readable, but their unit or time zone is uncertain."""
+    if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
+        if not (schema.is_duration or isinstance(values, list)) and values.dtype.kind in "biuf":
+            return ""
+        kinds = [type(value) for value in _representatives(values)]
+        durations = [issubclass(kind, timedelta | np.timedelta64) for kind in kinds]
+        if not schema.is_duration and any(durations):
+            return f"durations count as seconds, but training had {encoder.expected}: convert them"
+        are_numbers = (issubclass(kind, Real) for kind in kinds if kind is not np.timedelta64)
+        if schema.is_duration and (any(are_numbers) or _has_bare_numbers(values)):
+            return "numbers count as seconds, but training had durations: use pandas.to_timedelta"
+    elif schema.has_offset is not None:
+        for value in _representatives(values, has_text=True):
+            is_text = isinstance(value, str)
+            has_offset = (
+                parse_text.has_offset(value) if is_text else bool(getattr(value, "tzinfo", None))
+            )
+            if has_offset and not schema.has_offset:
+                return (
+                    "times with a time zone are converted to UTC, but those in training had none: "
+                    "give local times without an offset"
+                )
+            if schema.has_offset and is_text and not has_offset and _is_time(value):
+                return "times without an offset count as UTC, but those in training had one: add it"
+    return ""
+
+
+def _representatives(values: Column, has_text: bool = False) -> list[Any]:
+    """Return a value of each type in a column and, with ``has_text``, its text patterns."""
+    if not isinstance(values, list):
+        column = plain_column(values)
+        if column.dtype.kind in "biufmM":
+            is_known = column.notna().to_numpy()
+            return column.iloc[[is_known.argmax()]].tolist() if is_known.any() else []
+        if isinstance(column.dtype, pd.CategoricalDtype):
+            return _representatives(column.cat.categories.to_series(), has_text)
+        if pd.api.types.infer_dtype(column, skipna=True) == "string":
+            return parse_text.list_patterns(as_text(column)) if has_text else []
+        values = column.tolist()
+    return [value for value in values if not is_missing_value(value)]
+
+
+def _has_bare_numbers(values: Column) -> bool:
+    texts_given = (x for x in _representatives(values, has_text=True) if isinstance(x, str))
+    return any(math.isfinite(parse_text.read_number(each, ANY_FORM)) for each in texts_given)
+
+
+def reconcile(
+    table: Any, notations: Mapping[str, Notation], encoder: TableEncoder, check: BatchCheck
+) -> tuple[Any, BatchCheck]:
+    """Correct the guesses of `read_frame` by the training schema, and record the mismatches."""
+    corrected, misread = {}, {}
+    for each in encoder.encoders:
+        name, notation = each.column, notations.get(each.column, Notation())
+        if notation == Notation() or name not in table.columns:
+            continue
+        dtype = table[name].dtype
+        if isinstance(each, TimeEncoder) and notation.has_offset:
+            if isinstance(dtype, np.dtype) and dtype.kind == "M":
+                corrected[name] = table[name].dt.tz_localize("UTC")
+        elif isinstance(each, NumberEncoder) and dtype.kind in "iuf":
+            mark = each.form.decimal
+            if {mark, notation.decimal} != {*_MARKS}:
+                continue
+            fact = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[mark]}"
+            if notation.is_guess:
+                if notation.factor is not None:
+                    corrected[name] = (table[name] * notation.factor).round(3)
+                    fact += f", so the model multiplies the values by {notation.factor:g}"
+                remedy = f"give the model the files, or use read_frame(..., decimal={mark!r})"
+                misread[name] = f"{fact}; {remedy}"
+            elif check.schema[name].is_guess:
+                remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
+                misread[name] = f"{fact}, which was a guess; {remedy}"
+    return table.assign(**corrected) if corrected else table, replace(check, misread=misread)
+
+
+def encode_table(
+    encoder: TableEncoder,
+    table: Any,
+    check: BatchCheck | None,
+    lengths: tuple[int, ...] | None = None,
+) -> Any:
+    """Encode a table: at once in this process, lazily if it is a dask DataFrame.
+
+    ``lengths`` are the rows of its partitions, if they are known. A check that raises reads a dask
+    DataFrame eagerly: it needs all partitions, and must fail before anything is predicted.
+    """
+    if not is_dask_frame(table):
+        if check is None:
+            return encoder.encode(table, None)
+        findings: dict[str, Any] = {}
+        rows = encoder.encode(table, partial(check.inspect, findings))
+        if findings or check.misread:
+            warn_of_columns(check.judge([(len(rows), findings)]))
+        return rows
+    from dask_dml._data.partitions import map_with_position
+
+    encoder.check_columns(table.columns)
+    table = table[[name for name in table.columns if str(name) in encoder.columns]]
+    encode = partial(_encode_partition, encoder)
+    if check is not None and check.raises:
+        inspect = delayed(partial(_inspect_partition, encoder, check), pure=False)
+        warn_of_columns(check.judge(run([*map(inspect, table.to_delayed())], is_local=False)))
+    elif check is not None:
+        collected = PartitionFindings(check.judge)
+        encode = partial(_encode_partition, encoder, check=check, collected=collected)
+        table = map_with_position(_number_partition, table)
+    if isinstance(encoder, FrameEncoder):
+        return map_partitions(encode, table, lengths)
+    nbytes = np.dtype(encoder.dtype).itemsize * encoder.n_numbers + 4 * len(encoder.sizes)
+    has_codes = bool(encoder.sizes)
+    return EncodedRows.of_frame(
+        FrameEncoding(
+            table, encode, encoder.names, encoder.dtype, nbytes, lengths, has_codes=has_codes
+        )
+    )
+
+
+def _number_partition(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
+    part = part.copy(deep=False)
+    part.attrs[_NUMBER] = number, n_partitions
+    return part
+
+
+def _inspect_partition(
+    encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame
+) -> tuple[int, dict[str, Any]]:
+    findings: dict[str, Any] = {}
+    encoder.encode_block(part, partial(check.inspect, findings))
+    return len(part), findings
+
+
+def _encode_partition(
+    encoder: TableEncoder,
+    part: pd.DataFrame,
+    check: BatchCheck | None = None,
+    collected: PartitionFindings | None = None,
+) -> Any:
+    release_unused_memory()
+    position, findings = part.attrs.get(_NUMBER), dict[str, Any]()
+    if check is None or collected is None or position is None:
+        rows = encoder.encode(part, None)
+    else:
+        rows = encoder.encode(part, partial(check.inspect, findings))
+        collected.add(position[0], position[1], len(part), findings)
+    return rows.plain if isinstance(rows, NamedBlock) else rows

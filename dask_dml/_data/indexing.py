@@ -1,0 +1,293 @@
+"""Rows of lazy data selected by number, in any order, as scikit-learn's splits do."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, cast
+
+import dask.array as da
+import numpy as np
+from dask.base import tokenize
+from dask.core import flatten
+from dask.delayed import delayed
+from dask.highlevelgraph import HighLevelGraph
+from numpy.typing import NDArray
+
+from dask_dml._data.chunking import BlockGrid
+from dask_dml._data.dask_collections import count_rows, settle_frames
+from dask_dml._matrix.operations import stack_rows
+
+if TYPE_CHECKING:
+    from dask_dml._data.dataset import Dataset
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class DatasetView:
+    """Base of rows that estimators take like a `Dataset`: some of one, or of several owners."""
+
+    X: da.Array
+    y: da.Array | None
+    sample_weight: da.Array | None
+    ids: da.Array | None
+    grid: BlockGrid
+    block_nbytes: tuple[int, ...]  # bytes in memory of the features in each row of blocks
+    feature_names: list[str]
+    target: str | None  # name of y
+    classes: NDArray[Any] | None  # sorted distinct values of y, if they are labels or few integers
+    url: str
+
+    @property
+    def n_rows(self) -> int:
+        """Number of rows."""
+        return self.grid.n_rows
+
+    @property
+    def n_columns(self) -> int:
+        """Number of columns."""
+        return self.grid.n_columns
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """Rows and columns."""
+        return self.n_rows, self.n_columns
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class DatasetRows(DatasetView):
+    """Selected rows of a dataset, made by `select_rows`."""
+
+    dataset: Dataset
+    rows: NDArray[np.int64]  # their numbers, in any order; shape (n,)
+
+    def __getitem__(self, key: Any) -> DatasetRows:
+        """Select some of these rows."""
+        return select_rows(self.dataset, select_numbers(key, self.rows))
+
+
+def select_rows(
+    dataset: Dataset, rows: NDArray[np.int64], row_chunks: tuple[int, ...] | None = None
+) -> DatasetRows:
+    """Select rows of a dataset by number, in any order.
+
+    ``row_chunks`` are the rows of each block; by default, borders follow those of the dataset.
+    """
+    if row_chunks is None:
+        usual = dataset.grid.row_chunks
+        row_chunks = choose_row_chunks(np.sort(rows), usual, max(usual))
+    row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
+    take = partial(_take, rows, row_chunks)
+    return DatasetRows(
+        X=cast(da.Array, take(dataset.X.rechunk({1: -1}))),
+        y=take(dataset.y),
+        sample_weight=take(dataset.sample_weight),
+        ids=take(dataset.ids),
+        grid=BlockGrid(row_chunks, (dataset.n_columns,)),
+        block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
+        feature_names=dataset.feature_names,
+        target=dataset.target,
+        classes=dataset.classes,
+        url=dataset.url,
+        dataset=dataset,
+        rows=rows,
+    )
+
+
+def _take(
+    rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array | None
+) -> da.Array | None:
+    """Select the rows of a dask array, if there is one, and cut them into chunks.
+
+    The array has one chunk of columns, and NumPy, CSR or categorical blocks, as the result has. An
+    array that has these rows in these chunks already is returned itself.
+    """
+    if array is None:
+        return None
+    if array.chunks[0] == row_chunks and np.array_equal(rows, np.arange(array.shape[0])):
+        return array
+    name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
+    keys = list(flatten(array.__dask_keys__()))
+    across = (0,) * (array.ndim - 1)
+    tasks: dict[Any, Any] = {}
+    for i, wanted in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
+        numbers, parts, order = locate_rows(wanted, array.chunks[0])
+        tasks[(name, i, *across)] = _gather_rows, [keys[b] for b in numbers], parts, order
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
+    return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+
+
+def select_numbers(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the row numbers at a key: numbers, a mask or a slice, or a tuple that begins so."""
+    selected: NDArray[np.int64] = np.atleast_1d(rows[key[0] if isinstance(key, tuple) else key])
+    return selected
+
+
+def _gather_rows(
+    blocks: list[Any], rows: Sequence[slice | NDArray[np.int32]], order: NDArray[np.int32] | None
+) -> Any:
+    found: Any = stack_rows([block[part] for block, part in zip(blocks, rows, strict=True)])
+    return found if order is None else found[order]
+
+
+def choose_row_chunks(
+    rows: NDArray[np.int64], row_chunks: Sequence[int], n_usual: int
+) -> tuple[int, ...]:
+    """Choose chunks for selected rows of an array, along the borders of its own ``row_chunks``.
+
+    ``rows`` has the numbers of the selected rows, ascending. Chunks much larger than ``n_usual``
+    rows are cut into equal parts, so that none has more than one and a half times as many. Small
+    neighbours are merged.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> choose_row_chunks(np.arange(10), [4, 4, 2], 4)
+    (4, 4, 2)
+    >>> choose_row_chunks(np.array([0, 1, 2, 5, 9]), [4, 4, 2], 4)
+    (4, 1)
+    """
+    ends = np.searchsorted(rows, np.cumsum(row_chunks))
+    joined: list[int] = []
+    for n_rows in np.diff(ends, prepend=0).tolist():
+        n_parts = max(1, round(n_rows / n_usual))
+        least, n_more = divmod(n_rows, n_parts)
+        for part in (least + 1,) * n_more + (least,) * (n_parts - n_more):
+            if joined and joined[-1] + part <= n_usual:
+                joined[-1] += part
+            elif part:
+                joined.append(part)
+    return tuple(joined)
+
+
+def locate_rows(
+    rows: NDArray[np.int64], row_chunks: Sequence[int]
+) -> tuple[list[int], list[slice | NDArray[np.int32]], NDArray[np.int32] | None]:
+    """Find rows, at least one and in any order, in the blocks of an array.
+
+    Returns the numbers of the blocks, the rows to take from each, counted from its first row, and
+    the order in which the taken rows have to be put; None if they are in order. Numbers are int32
+    to be small, since they are sent with tasks.
+    """
+    edges = np.cumsum((0, *row_chunks))
+    block = np.searchsorted(edges, rows, side="right") - 1
+    by_block = np.argsort(block, kind="stable")
+    blocks, starts = np.unique(block[by_block], return_index=True)
+    found: list[slice | NDArray[np.int32]] = []
+    for first, part in zip(edges[blocks], np.split(rows[by_block], starts[1:]), strict=True):
+        is_consecutive = np.all(np.diff(part) == 1)
+        start, stop = int(part[0] - first), int(part[-1] - first) + 1
+        found.append(slice(start, stop) if is_consecutive else (part - first).astype(np.int32))
+    order = np.argsort(by_block).astype(np.int32) if np.any(np.diff(block) < 0) else None
+    return blocks.tolist(), found, order
+
+
+# -- dask DataFrames ------------------------------------------------------------------------------
+
+
+class RowsByNumber:
+    """The accessors `take` and `iloc` of a dask DataFrame or Series, which scikit-learn needs."""
+
+    def __init__(self, frame: Any) -> None:
+        # A copy, since Dask keeps this object in the frame, and a cycle would keep its rows.
+        self._frame = frame.copy()
+
+    def __call__(self, indices: Any, axis: int = 0) -> Any:
+        """Select rows by number, in the given order."""
+        if axis != 0:
+            raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
+        rows, lengths = np.asarray(indices), self._lengths
+        partition = np.searchsorted(np.cumsum(lengths), rows, side="right")
+        row_chunks = np.bincount(partition, minlength=len(lengths))
+        return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
+
+    def __getitem__(self, rows: Any) -> Any:
+        """Select rows by number, mask or slice, as in `frame.iloc[rows]`."""
+        return self(np.arange(sum(self._lengths))[rows])
+
+    @cached_property
+    def _lengths(self) -> tuple[int, ...]:
+        return count_rows(self._frame)
+
+
+def take_partitions(
+    frame: Any, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
+) -> Any:
+    """Select rows of a dask frame by number, in any order, as partitions of ``row_chunks`` rows.
+
+    ``lengths`` are the rows of the frame's partitions, from `count_rows`.
+    """
+    import dask.dataframe as dd
+
+    from dask_dml._data.partitions import per_partition
+
+    (frame,) = settle_frames(frame)
+    wanted, starts = np.split(rows, np.cumsum(row_chunks)[:-1]), np.cumsum((0, *lengths))
+    if len(wanted) == len(lengths):
+        positions = [own - start for own, start in zip(wanted, starts, strict=False)]
+        if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
+            # Rows stay in their partitions, so that Dask can fuse this with reading them.
+            return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+    parts = frame.to_delayed()
+    take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
+    gathered = []
+    for own in wanted:
+        numbers, places, order = locate_rows(own, lengths) if len(own) else ([0], [slice(0)], None)
+        taken = [take(parts[i], place) for i, place in zip(numbers, places, strict=True)]
+        gathered.append(gather(taken, order))
+    return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
+
+
+def _take_positions(part: Any, positions: Any) -> Any:
+    return part.iloc[positions]
+
+
+def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
+    from dask.dataframe.dispatch import concat  # which unites the categories of the parts
+
+    joined = concat(parts)
+    return joined if order is None else joined.iloc[order]
+
+
+class _FramesFinder(MetaPathFinder):
+    """Finds dask.dataframe as others do, and registers the accessors when it is loaded."""
+
+    def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if fullname != "dask.dataframe":
+            return None
+        sys.meta_path.remove(self)
+        spec = find_spec(fullname)
+        if spec is not None and spec.loader is not None:
+            load = spec.loader.exec_module
+
+            def load_and_register(module: ModuleType) -> None:
+                load(module)
+                add_to_frames()
+
+            vars(spec.loader)["exec_module"] = load_and_register
+        return spec
+
+
+def add_to_frames() -> None:
+    """Register the accessors, now or when a program imports dask.dataframe.
+
+    That takes as long as importing all of this package, and most programs do without it.
+    """
+    if "dask.dataframe" not in sys.modules:
+        sys.meta_path.insert(0, _FramesFinder())
+        return
+    import dask.dataframe as dd
+
+    # scikit-learn takes rows of a Series only if it has `iloc`.
+    for name, kind, register in (
+        ("take", dd.DataFrame, dd.extensions.register_dataframe_accessor),
+        ("take", dd.Series, dd.extensions.register_series_accessor),
+        ("iloc", dd.Series, dd.extensions.register_series_accessor),
+    ):
+        if not hasattr(kind, name):
+            register(name)(RowsByNumber)

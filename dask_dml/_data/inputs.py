@@ -1,0 +1,302 @@
+"""The one door for rows: features, targets and weights of every kind, opened by one function."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+import dask.array as da
+import numpy as np
+from dask.base import is_dask_collection
+from numpy.typing import NDArray
+from sklearn.utils.validation import check_array, check_X_y
+
+from dask_dml._data.block_source import ArraySource, Source, dask_source
+from dask_dml._data.chunking import choose_grid
+from dask_dml._data.columns.encoders import NamedBlock
+from dask_dml._data.dask_collections import (
+    EncodedRows,
+    align_row_chunks,
+    column_names,
+    in_pieces,
+    is_dask_frame,
+    is_frame,
+    known_lengths,
+    lazy_arrays,
+    map_rows,
+    ravel_column,
+    read_local_features,
+    refuse_missing,
+    unwrap_array,
+)
+from dask_dml._data.dtypes import default_names, float_type, plain_values
+from dask_dml._data.indexing import add_to_frames
+from dask_dml._data.parties.federated_dataset import OwnedDataset, TransformedRows, require_target
+from dask_dml._engine.data_summary import TEXT_ADVICE, TargetKind
+from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
+from dask_dml.errors import DataError, IncompatibleError
+
+# `choose_grid` aims at a 32nd of the memory that it is given. Blocks of NumPy input go to workers
+# inside tasks, and Dask warns of tasks above 10 MB: this makes blocks of 8 MB.
+_GRID_BYTES = 32 * 8_000_000
+_FLOATS = (np.float64, np.float32)
+# Arguments of scikit-learn's checks. Surveys and predictions find values that are not finite.
+_CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
+
+# All estimators import this module. scikit-learn's functions then take dask frames too.
+add_to_frames()
+
+
+def open_rows(
+    X: Any,
+    y: Any = None,
+    sample_weight: Any = None,
+    *,
+    argument: str = "X",
+    reads_files: bool = False,
+) -> Rows:
+    """Open features, and the target and weights that belong to them, without reading them.
+
+    Parameters
+    ----------
+    X : array-like, sparse matrix, DataFrame, dask array or DataFrame, Dataset, path, URL or store
+        Arrays of xarray, HDF5 and Zarr are lazy, and so are memory maps that have to be converted.
+    y, sample_weight : array-like, dask array or Series, optional
+    argument : str
+        Name of X in messages.
+    reads_files : bool
+        Whether X may name CSV or Parquet files, which become a dask DataFrame.
+
+    Raises
+    ------
+    DataError
+        If values have to be converted by the user, such as a dask Bag.
+    StoreError
+        If X names a store that cannot be opened.
+    """
+    if reads_files:
+        from dask_dml._data.io.read_frame import are_table_files, read_frame
+
+        X = read_frame(X) if are_table_files(X) else X
+    # Types are recognised by their module, so that zarr is not imported for plain arrays. Its own
+    # arrays are rows.
+    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
+    if isinstance(X, str | os.PathLike) or is_store:
+        from dask_dml._data.dataset import open_dataset
+
+        X = open_dataset(X)
+    elif isinstance(X, TransformedRows):
+        X = X.joined
+    elif not _is_dataset(X):
+        X = unwrap_array(X, argument)
+    if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
+        X = in_pieces(X)  # otherwise a fit or a score would convert it as a whole
+    return Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
+
+
+def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
+    """Open a table, which may be in files, and take the target out of it if y names a column."""
+    X = open_rows(X, reads_files=True).X
+    if not (isinstance(y, str) and hasattr(X, "columns")):
+        return X, y
+    if y not in X.columns:
+        raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
+    return X.drop(columns=y), X[y]
+
+
+def _is_dataset(X: Any) -> bool:
+    # Encoded tables are from the same package, and have ``columns``.
+    return type(X).__module__.startswith("dask_dml._data.") and hasattr(X, "feature_names")
+
+
+@dataclass(frozen=True, eq=False)
+class Rows:
+    """Features, and the target and weights that belong to them, if they are known.
+
+    X is a dataset, a dask array or DataFrame, or data in this process.
+    """
+
+    X: Any
+    y: Any = None
+    sample_weight: Any = None
+
+    @cached_property
+    def dataset(self) -> Any:
+        """The `Dataset`, or a selection or join of some, if X is one."""
+        return self.X if _is_dataset(self.X) else None
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block when they are needed."""
+        return self.dataset is not None or is_dask_collection(self.X)
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether these are parties' data, which only their own workers may read."""
+        return any(owner.is_pinned for owner in getattr(self.dataset, "owners", ()))
+
+    def refuse_pinned(self, what: str) -> None:
+        """Refuse parties' data for operations that would move per-row values off their workers."""
+        if self.is_pinned:
+            parties = ", ".join(repr(owner.name) for owner in self.dataset.owners)
+            raise IncompatibleError(
+                f"{what} needs values of single rows, and those of {parties} must stay with their "
+                "owners: have each party do this on its own store"
+            )
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The float type of the features: float32 for float32 input, and otherwise float64."""
+        X = self.X if self.dataset is None else self.dataset.X
+        if isinstance(X, list | tuple):
+            return np.dtype(np.float64)
+        if is_frame(X) or is_dask_frame(X):
+            return float_type(X.dtypes if X.ndim == 2 else [X.dtype])
+        dtype = X.dtype if hasattr(X, "dtype") else self.features().dtype
+        return np.dtype(np.float32 if dtype == np.float32 else np.float64)
+
+    @cached_property
+    def names(self) -> list[str] | None:
+        """Names of the columns, if they have any."""
+        if self.dataset is None:
+            return column_names(self.X)
+        names = self.dataset.feature_names
+        return None if names == default_names(len(names)) else names
+
+    def without_target(self) -> Rows:
+        """Return the rows with a target of zeros, for models that learn from features alone."""
+        X = self.dataset.X if self.is_pinned else self.features()
+        if lengths := known_lengths(X):
+            y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
+        else:
+            y = map_rows(_make_zeros, X.blocks[:, :1] if self.is_lazy else X, np.int8)
+        return replace(self, y=y)
+
+    def target_and_weight(self, estimator: Any) -> tuple[Any, Any]:
+        """Return the target and weights, which datasets and their transformed rows bring along."""
+        y, weight, dataset = self.y, self.sample_weight, self.dataset
+        if dataset is None and y is None:
+            dataset = getattr(self.X, "dataset", None)
+        if dataset is not None:
+            y = require_target(dataset) if y is None else y
+            weight = dataset.sample_weight if weight is None else weight
+        if y is None:
+            raise ValueError(
+                f"{type(estimator).__name__} requires y to be passed, but the target y is None"
+            )
+        return y, weight
+
+    def features(self, estimator: Any = None) -> Any:
+        """Return the features as numbers: a dask array if they are lazy, and otherwise one block.
+
+        Blocks are NumPy arrays, CSR matrices or codes of categories. scikit-learn checks those in
+        this process, and its errors name the estimator. `map_rows` applies a function to either.
+        Parties' data is refused, since Dask would compute the array on any worker.
+        """
+        self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
+        if self.is_lazy:
+            return lazy_arrays(X=self.X if self.dataset is None else self.dataset.X)["X"]
+        if isinstance(self.X, NamedBlock):
+            return self.X.plain
+        X = read_local_features(self.X)
+        return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
+
+    def to_score(self, estimator: Any) -> tuple[Any, Any, Any]:
+        """Return features, target and weights: all in this process, or all lazy in equal blocks.
+
+        A dataset stays one. Missing targets and weights are refused.
+        """
+        y, weight = self.target_and_weight(estimator)
+        X, dataset, given = self.X, self.dataset, {"y": y, "sample_weight": weight}
+        if self.is_lazy:
+            if isinstance(X, EncodedRows) and not is_dask_frame(y):
+                X = X.with_lengths()
+            rows = lazy_arrays(X=X if dataset is None else dataset.X, **given)
+            given = align_row_chunks(**rows)
+            features = given.pop("X")
+            X = features if dataset is None else X
+        else:
+            given = {name: v if v is None else plain_values(v, name) for name, v in given.items()}
+        y, weight = (refuse_missing(given.get(name), name) for name in ("y", "sample_weight"))
+        return X, y, weight
+
+    def source(self, estimator: Any) -> Source:
+        """Return the rows as blocks for a fit of an `Estimator`, which says what y may be."""
+        if self.y is None and estimator._target_kind is TargetKind.NONE:
+            return self.without_target().source(estimator)
+        y, weight = self.target_and_weight(estimator)
+        if not self.is_lazy:
+            return self._local_source(y, weight, estimator)
+        X, dataset = self.X, self.dataset
+        if isinstance(X, EncodedRows):
+            X = X.with_lengths()
+        if dataset is None:
+            rows = lazy_arrays(X=X, y=y, sample_weight=weight)
+            parts: Any = rows["X"]
+        else:
+            rows = lazy_arrays(y=y, sample_weight=weight)
+            parts = dataset.parts if isinstance(dataset, OwnedDataset) else dataset.X
+        target = rows["y"] if estimator._takes_columns else ravel_column(rows["y"], "y")
+        source = dask_source(parts, target, rows.get("sample_weight"), self.names)
+        if isinstance(X, EncodedRows):
+            # The shape tells neither the bytes of encoded rows nor those of the table's rows.
+            row_chunks, encoding = source.parts[0].chunks[0], X.encoding
+            raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
+            nbytes = tuple(n * encoding.row_nbytes for n in row_chunks)
+            return replace(
+                source,
+                known_nbytes=nbytes if encoding.meta is None else None,
+                read_nbytes=raw_row_nbytes * max(row_chunks),
+            )
+        if isinstance(dataset, OwnedDataset):
+            return replace(
+                source,
+                owners=tuple(owner.name if owner.is_pinned else "" for owner in dataset.owners),
+                of_target=dataset.owners.index(dataset.of_target),
+            )
+        if dataset is None:
+            return source
+        return replace(
+            source,
+            known_nbytes=dataset.block_nbytes if dataset.grid.shape[1] == 1 else None,
+            chunk_owners=getattr(dataset, "block_owners", ()),
+        )
+
+    def _local_source(self, y: Any, weight: Any, estimator: Any) -> Source:
+        is_numeric = estimator._target_kind is TargetKind.NUMBERS
+        y = plain_values(y, "y")
+        if y.dtype.kind == "f":  # the survey finds missing labels
+            refuse_missing(y, "y")
+        if is_numeric and y.dtype == object:
+            try:
+                y = y.astype(np.float64)
+            except (TypeError, ValueError) as error:
+                raise DataError(
+                    f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
+                ) from error
+        is_encoded = isinstance(self.X, NamedBlock)
+        # Only the number of encoded rows has to be checked.
+        X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
+        checks = {"multi_output": estimator._takes_columns, "y_numeric": is_numeric}
+        X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)
+        X, names = self.X.plain if is_encoded else X, self.names
+        X = as_csr(X, X.dtype) if is_csr(X) else X
+        n_rows, n_columns = X.shape
+        if weight is not None:
+            weight = np.asarray(plain_values(weight, "sample_weight"))
+            if weight.ndim == 0:
+                weight = np.full(n_rows, float(weight))
+            if weight.ndim != 1:
+                shape = weight.shape
+                raise DataError(f"sample_weight must be 1D array or scalar, got shape {shape}")
+            if len(weight) != n_rows:
+                raise DataError(f"sample_weight.shape == {weight.shape}, expected ({n_rows},)!")
+        value_nbytes = matrix_nbytes(X) / (n_rows * n_columns)
+        grid = choose_grid(n_rows, n_columns, value_nbytes, memory_bytes=_GRID_BYTES)
+        return ArraySource(X, y, weight, tuple(names or default_names(n_columns)), grid.row_chunks)
+
+
+def _make_zeros(X: Any) -> NDArray[np.int8]:
+    return np.zeros(X.shape[0], np.int8)

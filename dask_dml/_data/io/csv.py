@@ -1,0 +1,357 @@
+"""CSV files as parts of one table, whose columns have the same types in all files.
+
+The separator and the encoding are found for each file.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from io import StringIO
+from itertools import islice, pairwise
+from typing import Any
+from zipfile import ZipFile
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from dask_dml._data.columns.parse_text import FALSE, TRUE, TextSummary, summarise_text
+from dask_dml._data.io.file_schema import (
+    COMPRESSIONS,
+    VERBATIM,
+    ColumnType,
+    CsvOptions,
+    File,
+    arrow,
+    convert_column,
+    hide_missing,
+    unique_names,
+)
+from dask_dml.errors import IngestError
+
+# The encoding of text that is not in UTF-8: that of Windows in western Europe, which includes
+# nearly all of latin-1.
+_OLDER_ENCODING = "cp1252"
+# Bytes of a file in one part.
+PART_BYTES = 48 * 2**20
+# Bytes and rows at the beginning of a file that tell its names and its separator.
+_HEAD_BYTES, _HEAD_ROWS = 2**20, 100
+_SEPARATORS = (",", ";", "\t", "|")
+# How files begin in encodings that are not like ASCII; a name seldom begins with another letter.
+_BEGINNINGS = {
+    re.compile(rb"\xff\xfe\0\0"): "utf-32",
+    re.compile(rb"\xff\xfe|\xfe\xff"): "utf-16",
+    re.compile(rb"[^\0]\0"): "utf-16-le",
+    re.compile(rb"\0[^\0]"): "utf-16-be",
+}
+# The first line that Excel understands.
+_SEP_LINE = re.compile("sep=(.)[\r\n]+")
+# Numbers other than years, and text after a comma and a blank, are no names of columns.
+_NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
+
+
+@dataclass(frozen=True)
+class CsvPart:
+    """Some rows of a CSV file, with the names of its columns in their order.
+
+    The last name is empty if rows end with a separator. The part has the lines that begin between
+    two offsets in the file; ``end`` is None for the rest of it. Files that are not ``is_seekable``
+    are read from their beginning. ``note`` is a line before the names.
+    """
+
+    file: File
+    sep: str
+    encoding: str
+    names: tuple[str, ...]
+    start: int
+    end: int | None = None
+    is_seekable: bool = True
+    note: str = ""
+
+    @property
+    def columns(self) -> list[str]:
+        """Names of the columns that have values."""
+        return [name for name in self.names if name]
+
+
+def read_head(file: File, options: CsvOptions) -> CsvPart:
+    """Find encoding, separator and names of a file, whose rows then are one part."""
+    if file.path.lower().endswith(".zip"):
+        _check_archive(file)
+    with file.open("infer") as stream:
+        content = stream.read(_HEAD_BYTES)
+        begins = (name for begin, name in _BEGINNINGS.items() if begin.match(content))
+        encoding = codecs.lookup(options.encoding or next(begins, "utf-8")).name
+        try:
+            text = codecs.getincrementaldecoder(encoding)().decode(content)  # it may be cut off
+        except UnicodeDecodeError:
+            if options.encoding:
+                raise
+            encoding = _OLDER_ENCODING
+            text = content.decode(encoding)
+    is_wide = encoding.startswith(("utf-16", "utf-32"))
+    is_seekable = not (is_wide or file.path.lower().endswith(COMPRESSIONS)) and b"\n" in content
+    head = content if is_seekable else _plain_lines(text)
+    start = len(head) - len(head.lstrip(codecs.BOM_UTF8 + b"\r\n"))
+    text = text.lstrip("\ufeff\r\n")
+    if not text:
+        raise IngestError(f"{file.url} cannot be read: it is empty. Leave it out of the source")
+    separators = [options.sep] if options.sep else [*_SEPARATORS]
+    if marked := _SEP_LINE.match(text):
+        start, text = start + len(marked[0]), text[marked.end() :]
+        separators = separators if options.sep else [marked[1]]
+    is_cut = len(content) == _HEAD_BYTES
+    found = {sep: _first_rows(text, sep, is_cut) for sep in separators}
+    sep = max(found, key=lambda each: _fitness(*found[each]))
+    n_notes, (first, *others) = found[sep]
+    names = [name.strip() for name in first]
+    is_last_empty = bool(others) and not any(row[-1] for row in others)
+    if others and {len(row) for row in others} == {len(names) + 1}:
+        if not is_last_empty:
+            raise IngestError(
+                f"{file.url} has {len(names)} names of columns, and {len(names) + 1} values in its "
+                f"rows, such as {others[0][0]!r} to {others[0][-1]!r}: write a name for each "
+                f"column, or pass another sep=... than {sep!r}"
+            )
+        names.append("")  # rows end with a separator, and the header does not
+    names = [  # as in pandas
+        name or ("" if is_last_empty and j + 1 == len(names) else f"Unnamed: {j}")
+        for j, name in enumerate(names)
+    ]
+    unique_names(names, file.url)  # refuses names that occur twice
+    ends = start + _find_ends(head[start:], sep)
+    return CsvPart(
+        file,
+        sep,
+        encoding,
+        tuple(names),
+        int(ends[n_notes]) if n_notes < len(ends) else len(head),
+        is_seekable=is_seekable,
+        note=text.splitlines()[0] if n_notes else "",
+    )
+
+
+def _check_archive(file: File) -> None:
+    """Refuse an archive of several files, of which only the first would be read."""
+    with file.open() as stream, ZipFile(stream) as archive:
+        names = [name for name in archive.namelist() if not name.startswith("__MACOSX")]
+    if len(names) != 1:
+        raise IngestError(f"{file.url} has {len(names)} files, such as {names[:2]}: unpack them")
+
+
+def _plain_lines(text: str) -> bytes:
+    """Encode text in UTF-8, with usual line breaks for those of old Macs."""
+    return (text if "\n" in text else text.replace("\r", "\n")).encode()
+
+
+def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]]:
+    """Return the first rows, from the names of the columns on, and how many are before them.
+
+    A title, a blank line and other notes fill few cells. The names fill all, and are no numbers.
+    """
+    rows: list[list[str]] = []
+    with suppress(csv.Error):  # a field may be longer than the module takes
+        rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
+    if is_cut and 2 < len(rows) < _HEAD_ROWS:
+        rows.pop()
+    counts = Counter(map(len, filter(None, rows)))
+    width = max(counts, key=lambda each: (counts[each], each), default=0)
+    n_notes = 0
+    for at, row in enumerate(rows):
+        is_full = len(row) == width and all(row)
+        if is_full and not any(map(_NO_NAME.fullmatch, row)):
+            n_notes = at
+        if is_full or len(row) > width or any(row[1:]):
+            break
+    return n_notes, [row for row in rows[n_notes:] if row]
+
+
+def _fitness(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
+    """Say how well a separator divides rows: into columns, in all rows alike, and how many."""
+    n_names = len(rows[0]) if rows else 0
+    widths = {len(row) for row in rows[1:]}
+    return n_names > 1, widths in (set(), {n_names}, {n_names + 1}), not n_notes, n_names
+
+
+def split_file(whole: CsvPart) -> list[CsvPart]:
+    """Divide a file into parts without reading it."""
+    n_bytes = whole.file.filesystem.size(whole.file.path) or 0
+    if n_bytes <= PART_BYTES or not whole.is_seekable:
+        return [whole]
+    edges = [whole.start, *range(PART_BYTES, n_bytes, PART_BYTES), n_bytes]
+    return [replace(whole, start=start, end=end) for start, end in pairwise(edges)]
+
+
+def scan_file(
+    file: File, options: CsvOptions, columns: Collection[str]
+) -> tuple[list[CsvPart], dict[str, TextSummary]]:
+    """Read a whole file: divide it into parts of whole rows, and summarise the text of columns."""
+    whole = read_head(file, options)
+    summaries = {name: TextSummary() for name in whole.columns if name in columns}
+    as_text = dict.fromkeys(summaries, VERBATIM)
+    parts: list[CsvPart] = []
+    is_ascii, may_be_older = True, options.encoding is None and whole.encoding == "utf-8"
+    with file.open("infer") as stream:
+        for part, content in _cut(whole, stream):
+            part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
+            try:
+                text = _as_utf8(content, part)
+            except UnicodeDecodeError as error:
+                # Text that was UTF-8 so far cannot go on in another encoding, unless it is ASCII.
+                if not (may_be_older and is_ascii and content[: error.start].isascii()):
+                    raise
+                part = replace(part, encoding=_OLDER_ENCODING)
+                text = _as_utf8(content, part)
+            is_ascii = is_ascii and content.isascii()
+            table = _parse(text, part, as_text)
+            for name in summaries:
+                summaries[name] += summarise_text(hide_missing(table[name], options.missing))
+            parts.append(part)
+    return parts, summaries
+
+
+def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
+    """Cut a file into parts of whole rows, at least one, and read them."""
+    if not whole.is_seekable:
+        yield whole, _read_content(whole, stream)
+        return
+    start, size, n_bytes = whole.start, PART_BYTES, stream.seek(0, 2)
+    while True:
+        # Read to the end of a line at once: a copy of so many bytes takes longer than parsing them.
+        end = min(_find_line(stream, start + size), n_bytes)
+        stream.seek(start)
+        content = stream.read(end - start)
+        if end < n_bytes:
+            ends = _find_ends(content, whole.sep)
+            content = content[: ends[-1] if len(ends) else 0]
+        if content or end == n_bytes:
+            yield replace(whole, start=start, end=start + len(content)), content
+        if end == n_bytes:
+            return
+        start, size = start + len(content), PART_BYTES if content else 2 * size
+
+
+def _find_line(stream: Any, offset: int) -> int:
+    """Find the first line that begins at an offset or behind it."""
+    stream.seek(offset - 1)
+    stream.readline()
+    return int(stream.tell())
+
+
+def _find_ends(content: bytes, sep: str) -> NDArray[np.intp]:
+    """Find where rows end, from the first on. Line breaks in quotation marks end none."""
+    ends = np.flatnonzero(np.frombuffer(content, np.uint8) == ord("\n")) + 1
+    return np.asarray(ends[np.searchsorted(_find_quotes(content, sep), ends) % 2 == 0])
+
+
+def _find_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
+    """Find the quotation marks that begin and end fields, in rows from the first on.
+
+    Other marks are text, such as in 12" x 8".
+    """
+    if b'"' not in content:
+        return np.empty(0, np.intp)
+    characters = np.frombuffer(content, np.uint8)
+    quotes = np.flatnonzero(characters == ord('"'))
+    is_border = np.isin(np.arange(256), [*f'{sep}\r\n"'.encode()])
+
+    def may_begin(marks: NDArray[np.intp]) -> NDArray[np.bool_]:
+        is_after_border: NDArray[np.bool_] = is_border[characters[marks - 1]] | (marks == 0)
+        return is_after_border
+
+    if may_begin(quotes[::2]).all():
+        return quotes
+    found: list[int] = []
+    for at, is_possible in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
+        is_inside = len(found) % 2
+        # The second mark of a pair begins nothing, unless the first one has ended a field.
+        is_pair = content[at - 1] == ord('"') and found[-1:] != [at - 1]
+        if is_inside or (is_possible and not is_pair):
+            found.append(at)
+    return np.array(found, np.intp)
+
+
+def read_part(
+    part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType], attrs: Mapping[Any, str]
+) -> pd.DataFrame:
+    """Read some columns of a part, which may come from the names of its folders."""
+    pa = arrow()
+    in_file = {name: types[name] for name in columns if name in part.names}
+    with part.file.open("infer") as stream:
+        text = _as_utf8(_read_content(part, stream), part)
+        try:
+            table = _parse(text, part, in_file)
+        except pa.ArrowInvalid as error:
+            if "conversion error" not in str(error):
+                raise
+            # Arrow does not read numbers such as "+5".
+            as_text = {name: replace(column, is_plain=False) for name, column in in_file.items()}
+            table = _parse(text, part, as_text)
+    for name in {*columns} - in_file.keys():
+        table = table.append_column(name, pa.repeat(part.file.folders[name], table.num_rows))
+    found = {
+        name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
+        for name in columns
+    }
+    frame = pd.DataFrame(found, copy=False)
+    frame.attrs.update(attrs)
+    return frame
+
+
+def _read_content(part: CsvPart, stream: Any) -> bytes:
+    """Read the bytes of a part, or of the whole file if it is not seekable."""
+    if not part.is_seekable:
+        return bytes(stream.read())
+    start = _find_line(stream, part.start)
+    n_bytes = -1 if part.end is None else _find_line(stream, part.end) - start
+    stream.seek(start)
+    return bytes(stream.read(n_bytes))
+
+
+def _as_utf8(content: bytes, part: CsvPart) -> bytes:
+    """Convert what `_read_content` returns to the text of a part in UTF-8.
+
+    UnicodeDecodeError says that it has another encoding.
+    """
+    if part.is_seekable:
+        return content if content.isascii() else content.decode(part.encoding).encode()
+    return _plain_lines(content.decode(part.encoding))[part.start : part.end]
+
+
+def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
+    """Parse the columns that have ``types`` as an Arrow table, of text unless they are plain."""
+    pa, parser = arrow(), arrow("csv")
+    arrow_types = {"b": pa.bool_(), "i": pa.int64(), "f": pa.float64(), "M": pa.timestamp("us")}
+    as_types = {
+        name: arrow_types[column.kind] if column.is_plain else pa.string()
+        for name, column in types.items()
+    }
+    if "" in part.names:
+        as_types[""] = pa.null()  # other values are an error
+    if text.count(b'"') % 2 and len(quotes := _find_quotes(text, part.sep)) % 2:
+        after = text[quotes[-1] :][:30].decode(errors="replace")
+        raise IngestError(
+            f"{part.file.url} has a quotation mark that nothing closes, in {after!r}: all rows "
+            "after it would be one value. Remove it; or, if it is closed in a later line, leave "
+            "out dtype=..., and the file is read once to find its rows"
+        )
+    if not text.lstrip(b"\r\n"):
+        return pa.table({name: pa.array([], dtype) for name, dtype in as_types.items()})
+    return parser.read_csv(
+        pa.BufferReader(text),
+        parser.ReadOptions(use_threads=False, block_size=len(text) + 1, column_names=part.names),
+        parser.ParseOptions(delimiter=part.sep, newlines_in_values=True),
+        parser.ConvertOptions(
+            include_columns=list(as_types),
+            column_types=as_types,
+            null_values=["", *{mark for column in types.values() for mark in column.marks}],
+            true_values=TRUE,
+            false_values=FALSE,
+        ),
+    )

@@ -1,0 +1,488 @@
+"""Finding files on any filesystem, and the types of the text in their columns.
+
+A column gets a type only if every value in all files fits it or stands for a missing one. Otherwise
+it stays text, with its values as they are written.
+"""
+
+from __future__ import annotations
+
+import codecs
+import importlib
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from os import fspath
+from pathlib import PurePosixPath
+from typing import Any, Literal, cast, get_args
+from urllib.parse import unquote
+
+import fsspec
+import fsspec.core
+import numpy as np
+import pandas as pd
+
+from dask_dml._data.columns import parse_text
+from dask_dml._data.columns.parse_text import BOOLEANS, ISO, MISSING_MARKS, NumberForm, TextSummary
+from dask_dml._data.dtypes import NEARLY_ALL
+from dask_dml._data.io.notation import Notation
+from dask_dml._data.parse_warnings import warn_of_data
+from dask_dml._data.zarr.locations import options_of, refusals_explained
+from dask_dml.errors import IngestError
+
+Format = Literal["csv", "parquet", "svmlight"]
+
+SUFFIXES: dict[str, Format] = {
+    ".csv": "csv",
+    ".tsv": "csv",
+    ".parquet": "parquet",
+    ".parq": "parquet",
+    ".pq": "parquet",
+    ".svm": "svmlight",
+    ".svmlight": "svmlight",
+    ".libsvm": "svmlight",
+}
+_PASS_FORMAT = "pass format='csv', format='parquet' or format='svmlight'"
+# Hive, Spark and pandas give this name to the folder of rows whose value is missing.
+_NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
+COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
+# Files of a folder that may hold rows, though their suffix is not one of `SUFFIXES`.
+_MAY_HOLD_ROWS = re.compile(
+    r"(?!readme|licen[cs]e|notes?\b)"
+    r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
+    r"|.*\.(csv|tsv|parquet)\b.*)",
+    re.IGNORECASE,
+)
+# Integers of so many digits are exact as floats, and as 64-bit integers.
+_FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
+# Text is doubtful if this share of its values are numbers or times.
+_MOSTLY = 0.5
+# Such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
+_RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
+_PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
+
+
+def arrow(module: str = "") -> Any:
+    """Import pyarrow or one of its modules; IngestError says how to install it."""
+    try:
+        return importlib.import_module(f"pyarrow.{module}".rstrip("."))
+    except ImportError as error:
+        raise IngestError("ingest needs pyarrow: pip install 'dask-dml[frames]'") from error
+
+
+@dataclass(frozen=True)
+class File:
+    """A file on a filesystem of fsspec.
+
+    ``folders`` has the columns from the names of its folders: ``year=2024`` gives the column year.
+    """
+
+    filesystem: Any
+    path: str
+    url: str
+    folders: Mapping[str, str] = field(default_factory=dict)
+
+    @contextmanager
+    def open(self, compression: str | None = None) -> Iterator[Any]:
+        """Open the file for reading; errors become an IngestError that names the file."""
+        pa = arrow()
+        try:
+            opened = fsspec.core.OpenFile(self.filesystem, self.path, compression=compression)
+            with opened as stream:
+                yield stream
+        except IngestError:
+            raise
+        except (pa.ArrowException, OSError, EOFError, ValueError) as error:
+            if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
+                raise IngestError(
+                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
+                    "encoding='latin-1' for files of older programs"
+                ) from error
+            raise IngestError(
+                f"{self.url} cannot be read, it may be cut off or malformed: {error}"
+            ) from error
+
+
+def find_files(
+    source: Any, given: Format | None, storage_options: Mapping[str, Any] | None = None
+) -> tuple[Format, list[File]]:
+    """Find the files of paths, globs, folders and URLs, and their common format."""
+    if given is not None and given not in get_args(Format):
+        raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
+    patterns = list(source) if isinstance(source, list | tuple) else [source]
+    files: list[File] = []
+    for url in map(fspath, patterns):
+        options = options_of(url, storage_options) or {}
+        with refusals_explained(url, options):
+            files += _files_at(url, given, options)
+    if not files:
+        raise IngestError("source is an empty list of files")
+    formats: dict[Format, str] = {}
+    for file in files:
+        found = given or SUFFIXES.get(plain_suffix(file.path))
+        if found is None:
+            raise IngestError(
+                f"{file.url}: its format cannot be told from its name: {_PASS_FORMAT}; give files "
+                "of other formats as a DataFrame, such as pandas.read_excel(...)"
+            )
+        formats.setdefault(found, file.url)
+    if len(formats) > 1:
+        (one, url), (other, other_url), *_ = formats.items()
+        raise IngestError(f"{url} is {one} and {other_url} is {other}: ingest one format")
+    return next(iter(formats)), files
+
+
+def plain_suffix(path: str) -> str:
+    """Return the suffix of a file in lower case, without that of a compression behind it."""
+    name = PurePosixPath(path.lower())
+    while name.suffix in COMPRESSIONS:
+        name = name.with_suffix("")
+    return name.suffix
+
+
+def describe_files(files: Sequence[File]) -> str:
+    """Name files in a message."""
+    return files[0].url if len(files) == 1 else f"{files[0].url} and {len(files) - 1} more files"
+
+
+def shorten_list(names: Sequence[str]) -> str:
+    """List names in a message, of many the first 30."""
+    return ", ".join(names[:30]) + (f" and {len(names) - 30} more" if len(names) > 30 else "")
+
+
+def unique_names(names: Sequence[str], label: str) -> list[str]:
+    """Return the names of the columns of a table, and refuse two that are the same."""
+    twice = sorted({name for name in names if names.count(name) > 1})
+    if twice:
+        raise IngestError(f"{label} has more than one column named {', '.join(twice)}")
+    return list(names)
+
+
+def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]) -> list[File]:
+    try:
+        filesystem, path = fsspec.core.url_to_fs(url, **storage_options)
+    except (ImportError, ValueError) as error:
+        raise IngestError(f"{url} cannot be reached: {error}") from error
+    prefix = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
+    # Only the names of folders below this root give columns.
+    root = PurePosixPath(path)
+    if any(c in path for c in "*?["):
+        paths = sorted(p for p in filesystem.glob(path) if filesystem.isfile(p))
+        root = next(p for p in root.parents if not any(c in str(p) for c in "*?["))
+    elif filesystem.isdir(path):
+        paths = _select_tables(url, sorted(filesystem.find(path)), given)
+    else:
+        paths = []
+        with suppress(FileNotFoundError):
+            filesystem.info(path)  # unlike `exists`, raises PermissionError if access is refused
+            paths = [path]
+        root = root.parent
+    if not paths:
+        raise IngestError(f"no file matches {url}")
+    return [File(filesystem, p, f"{prefix}{p}", _folders(p, root)) for p in paths]
+
+
+def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
+    """Select the files of a folder that are read, and warn of others that may hold rows."""
+    names = {path: PurePosixPath(path).name for path in paths}
+    # Spark, Hadoop and macOS put files of their own with such names beside the data.
+    visible = [path for path in paths if not names[path].startswith((".", "_"))]
+    known = (*SUFFIXES, *COMPRESSIONS)
+    selected = [path for path in visible if given or path.lower().endswith(known)]
+    if visible and not selected:
+        raise IngestError(
+            f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
+            f"format: {_PASS_FORMAT}"
+        )
+    skipped = [names[p] for p in {*visible} - {*selected} if _MAY_HOLD_ROWS.fullmatch(names[p])]
+    skipped += [
+        name for name in names.values() if name[0] == "_" and plain_suffix(name) in SUFFIXES
+    ]
+    if selected and skipped:
+        warn_of_data(
+            f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of tables "
+            "end in .csv, .tsv or .parquet and do not begin with an underscore: rename these "
+            "files, or select the others with a pattern such as *.csv"
+        )
+    return selected
+
+
+def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
+    """Return the columns from the names of a file's folders below a root."""
+    folders = PurePosixPath(path).parent
+    # Some filesystems return paths without the first slash.
+    below = folders.parts[len(root.parts) - (root.is_absolute() and not folders.is_absolute()) :]
+    pairs = (folder.split("=", 1) for folder in below if "=" in folder)
+    return {unquote(name): "" if value == _NO_VALUE else unquote(value) for name, value in pairs}
+
+
+@dataclass(frozen=True)
+class CsvOptions:
+    """The form of CSV files as far as the caller gives it; None is found out.
+
+    ``levels`` are columns of categories and labels, which are no dates and never in doubt. Columns
+    ``as_text`` are not read for their types. ``known_decimals`` are the decimal marks seen in
+    training, which decide for ambiguous columns. With ``warns``, columns that are nearly numbers
+    are named.
+    """
+
+    sep: str | None = None
+    decimal: str | None = None
+    thousands: str | None = None
+    encoding: str | None = None
+    na_values: Sequence[str] = ()
+    levels: Collection[str] = field(default=(), compare=False)
+    as_text: Collection[str] = field(default=(), compare=False)
+    known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
+    warns: bool = field(default=True, compare=False)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.na_values, str | Mapping):
+            raise IngestError(f"na_values must be a list of texts, found {self.na_values!r}")
+        if self.sep is not None and len(self.sep) != 1:
+            raise IngestError(f"sep must be one character, found {self.sep!r}")
+        for name, marks in {"decimal": ".,", "thousands": ",. '"}.items():
+            mark = getattr(self, name)
+            if mark is not None and (mark not in [*marks] or self.decimal == self.thousands):
+                raise IngestError(
+                    f"{name} must be one of {[*marks]}, and decimal and thousands must differ: "
+                    f"found {mark!r}"
+                )
+        if self.encoding is not None:
+            try:
+                codecs.lookup(self.encoding)
+            except LookupError as error:
+                raise IngestError(f"encoding: {error}; try 'utf-8' or 'cp1252'") from error
+
+    @property
+    def missing(self) -> frozenset[str]:
+        """Texts that stand for missing values in all columns."""
+        numbers = (float(value) for value in self.na_values if not isinstance(value, str))
+        return frozenset(("", *map(str, self.na_values), *map(str, numbers)))
+
+    @property
+    def decimals(self) -> str:
+        """The decimal marks that numbers may have."""
+        return self.decimal or {",": ".", ".": ","}.get(self.thousands or "", ".,")
+
+
+@dataclass(frozen=True)
+class ColumnType:
+    """The type of a column in pandas, and how its text is read.
+
+    ``marks`` stand for missing values. Arrow reads ``is_plain`` columns itself, which is faster.
+    ``notation`` is what a model should remember of the text.
+    """
+
+    dtype: Any
+    marks: frozenset[str] = MISSING_MARKS
+    number: NumberForm = field(default_factory=NumberForm)
+    time: str = ISO
+    is_plain: bool = False
+    notation: Notation = field(default_factory=Notation)
+
+    @property
+    def kind(self) -> str:
+        """The kind of NumPy's type: "b", "i", "u", "f" or "M", and "O" for text."""
+        kind = getattr(pd.api.types.pandas_dtype(self.dtype), "kind", "O")
+        return kind if kind in "biufM" else "O"
+
+
+# Text as it is written, with the white space around it. Only an empty cell is missing.
+VERBATIM = ColumnType("str", frozenset())
+
+
+def keep_verbatim(chosen: ColumnType) -> ColumnType:
+    """Return the type of a passed-through column: text, unless int64 reproduces it exactly."""
+    return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
+
+
+def choose_types(
+    columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
+) -> tuple[dict[str, ColumnType], dict[str, str]]:
+    """Choose the types of columns, and say why doubtful ones stay text.
+
+    Decimal commas are unusual if ``are_commas_separators`` of the columns. The second dict has the
+    reason and the remedy for each column that looks like numbers or times.
+    """
+    missing, levels = options.missing, options.levels
+    marks, decimals = MISSING_MARKS | missing, options.decimals
+    forms = {
+        name: parse_text.find_number_form(each, decimals=decimals) for name, each in columns.items()
+    }
+    for name, form in forms.items():
+        if form and not form.decimal:
+            forms[name] = replace(form, decimal=options.known_decimals.get(name, ""))
+    has_commas = any(form and form.decimal == "," for form in forms.values())
+    is_english = are_commas_separators and not has_commas
+    types: dict[str, ColumnType] = {}
+    doubts: dict[str, str] = {}
+    for name, summary in columns.items():
+        found = _choose_type(summary, forms[name], marks, is_english)
+        if isinstance(found, ColumnType) and not (name in levels and found.kind == "M"):
+            # In a file with decimal commas, larger integers will use points as thousands marks.
+            usual = "," if has_commas and not are_commas_separators else ""
+            notation = _describe_notation(summary, found, forms[name], usual)
+            types[name] = replace(found, notation=notation)
+            continue
+        types[name] = ColumnType("str", missing)
+        if isinstance(found, str) and found and name not in levels:
+            doubts[name] = found
+    return types, doubts
+
+
+def _describe_notation(
+    summary: TextSummary, chosen: ColumnType, form: NumberForm | None, usual_decimal: str
+) -> Notation:
+    """Describe the text of a column, unless it is that of plain numbers or local ISO times."""
+    known = summary.known
+    if chosen.kind == "M":
+        return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, known)))
+    if form is None or chosen.kind not in "iuf":
+        return Notation()
+    marks = {"".join(sorted({*pattern} & {*".,"})) for pattern in known}
+    if marks == {""}:
+        return Notation(usual_decimal)
+    if form.decimal:
+        return Notation("" if chosen.is_plain else form.decimal)
+    factor = {".": 1e3, ",": 1e-3}.get(marks.pop()) if len(marks) == 1 else None
+    return Notation(chosen.number.decimal, is_guess=True, factor=factor)
+
+
+def _choose_type(
+    summary: TextSummary, form: NumberForm | None, marks: frozenset[str], is_english: bool
+) -> ColumnType | str:
+    """Choose the type of a column, or say why it is text, if that is doubtful."""
+    known = summary.known
+    has_missing = known.total() < summary.patterns.total()
+    if not known and not summary.n_uncounted:
+        return ColumnType("float64", marks, is_plain=True)
+    if all(pattern in BOOLEANS for pattern in known):
+        return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
+    if form is None or form.unit:
+        time = parse_text.find_time_form(summary)
+        if time is None:
+            return _explain_text(summary)
+        if time:
+            return ColumnType("datetime64[us]", marks, time=time, is_plain=time == ISO)
+        return (
+            "day and month may be either way round, as in "
+            f"{summary.examples[next(iter(known))]!r}: pass the column to "
+            "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
+        )
+    commas = [pattern for pattern in known if "," in pattern]
+    if not form.decimal and commas and not is_english:
+        return (
+            f"the comma in {summary.examples[commas[0]]!r} may be a decimal comma or separate "
+            "thousands: pass decimal=',' or thousands=','"
+        )
+    form = NumberForm(form.decimal or ".")
+    is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, known))
+    if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in known):
+        return ColumnType("float64", marks, form, is_plain=is_plain)
+    n_digits = max(sum(map(str.isdigit, pattern)) for pattern in known)
+    if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
+        return f"its integers have {n_digits} digits, which numbers do not hold exactly"
+    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)  # such as 07
+    dtype = "float64" if n_digits <= _FLOAT_DIGITS else "Int64"
+    return ColumnType(dtype if has_missing else "int64", marks, form, is_plain=is_plain)
+
+
+def _explain_text(summary: TextSummary) -> str:
+    """Say which values keep a column from being numbers or times, if most of them are."""
+    examples = [summary.examples[pattern] for pattern in summary.known]
+    column = arrow().array(examples, arrow().string())
+    number = parse_text.find_number_form(summary, _MOSTLY)
+    if parse_text.find_time_form(summary, _MOSTLY) is not None:
+        form, n_read = summary.times.most_common(1)[0]
+        kind, is_read = "dates", ~np.isnat(parse_text.read_times(column, form))
+        is_other_form = [parse_text.read_time(text, ISO) is not None for text in examples]
+        unclear = (
+            f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
+            "February, or have another form than most"
+        )
+    elif number is not None and not number.unit:
+        number = NumberForm(number.decimal or ".")
+        kind, is_read = (
+            "numbers",
+            ~np.isnan(parse_text.read_numbers(column, number, is_strict=True)),
+        )
+        is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
+        unclear = ""  # the caller gave another decimal mark
+    else:
+        return ""
+    odd = np.flatnonzero(~is_read).tolist()
+    if len(odd) in (0, len(examples)):
+        return unclear
+    if all(re.fullmatch(r"0\d+", examples[at]) for at in odd):
+        return ""  # codes such as 01067 are no numbers
+    usual = min((examples[at] for at in np.flatnonzero(is_read)), key=str.isdigit)
+    first = examples[odd[0]]
+    if is_other_form[odd[0]]:
+        return f"some {kind} are like {usual!r} and others like {first!r}: write them alike"
+    n_odd = sum([*summary.known.values()][at] for at in odd)
+    remedy = f"pass na_values=[{first!r}] if that stands for a missing value"
+    if kind == "numbers" and _RANGE.match(first):
+        if n_odd > (1.0 - NEARLY_ALL) * summary.n_known:
+            return ""
+        remedy = "write them as numbers"
+    return (
+        f"{n_odd:,} of {summary.n_known:,} values are no {kind} like {usual!r}, such as {first!r}: "
+        f"{remedy}"
+    )
+
+
+def hide_missing(text: Any, missing: frozenset[str]) -> Any:
+    """Replace texts that stand for missing values, such as -1, by an empty one."""
+    if missing == {""}:
+        return text
+    compute = arrow("compute")
+    marks = arrow().array(sorted(missing))
+    return compute.if_else(compute.is_in(compute.utf8_trim_whitespace(text), marks), "", text)
+
+
+def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any]:
+    """Convert an Arrow column to its type in pandas; ``label`` names it in errors."""
+    pa, compute = arrow(), arrow("compute")
+    dtype = pd.api.types.pandas_dtype(wanted.dtype)
+    if wanted == VERBATIM:
+        column = compute.if_else(compute.equal(column, ""), None, column)
+        return cast("pd.Series[Any]", column.to_pandas().astype("str"))
+    if column.type == pa.string():
+        text = compute.utf8_trim_whitespace(column)
+        text = compute.if_else(compute.is_in(text, pa.array(sorted(wanted.marks))), None, text)
+        if wanted.kind == "O":
+            return cast("pd.Series[Any]", text.to_pandas())
+        if wanted.kind == "b":
+            values = pa.array([*BOOLEANS.values()])
+            column = values.take(compute.index_in(text, pa.array([*BOOLEANS])))
+        elif wanted.kind == "M":
+            column = pa.array(parse_text.read_times(text, wanted.time))
+        else:
+            column = pa.array(
+                parse_text.read_numbers(text, wanted.number, is_strict=True), from_pandas=True
+            )
+            if wanted.kind in "iu":
+                with suppress(pa.ArrowInvalid):  # floats hold 15 digits
+                    column = text.cast(pa.int64())
+        odd = text.filter(compute.and_(text.is_valid(), column.is_null()))
+        if len(odd):
+            raise IngestError(
+                f"{label} cannot be {dtype}, since it has {odd[0].as_py()!r}: give it another type "
+                "in dtype=..."
+            )
+    if column.null_count and isinstance(dtype, np.dtype) and dtype.kind in "iub":
+        raise IngestError(
+            f"{label} has missing values, which {dtype} cannot hold: give it another type in "
+            "dtype=..., such as float, 'Int64' or 'boolean'"
+        )
+    if dtype.kind in "iu":
+        try:
+            column = column.cast(pa.from_numpy_dtype(getattr(dtype, "numpy_dtype", dtype)))
+        except pa.ArrowInvalid as error:  # such as 300 for int8
+            raise IngestError(
+                f"{label} cannot be {dtype}: {error}. Give it another type in dtype=..."
+            ) from error
+    # Integers with gaps would become floats on the way, which hold 15 digits.
+    convert = getattr(dtype, "__from_arrow__", None)
+    return column.to_pandas().astype(dtype) if convert is None else pd.Series(convert(column))

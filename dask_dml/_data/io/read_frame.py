@@ -1,0 +1,403 @@
+"""Files of tables as dask DataFrames, for everything that takes raw rows."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial, reduce
+from itertools import pairwise
+from operator import add
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+import fsspec
+import numpy as np
+import pandas as pd
+from dask.dataframe.utils import clear_known_categories
+from dask.delayed import delayed
+
+from dask_dml._data.columns.parse_text import MISSING_MARKS, NumberForm, TextSummary, summarise_text
+from dask_dml._data.compute import run
+from dask_dml._data.io import csv as csv_files
+from dask_dml._data.io.file_schema import (
+    COMPRESSIONS,
+    SUFFIXES,
+    ColumnType,
+    CsvOptions,
+    File,
+    Format,
+    arrow,
+    choose_types,
+    convert_column,
+    describe_files,
+    find_files,
+    hide_missing,
+    keep_verbatim,
+    plain_suffix,
+    shorten_list,
+)
+from dask_dml._data.io.notation import ATTRIBUTE, Notation, as_attrs
+from dask_dml._data.parse_warnings import warn_of_data
+from dask_dml.errors import IngestError, StoreExistsError
+
+_TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
+# Bytes of the row groups in one part of a Parquet file, before compression.
+_PART_BYTES = 64 * 2**20
+# Some row groups of a Parquet file, and the number of the first row.
+_ParquetPart: TypeAlias = tuple[File, list[int], int]
+
+
+class OpenedTable(NamedTuple):
+    """Files as a dask DataFrame, and a way to pass some of their columns through unchanged.
+
+    ``read_verbatim(part, columns)`` reads one of the ``parts``; there is one for each partition.
+    """
+
+    frame: Any
+    parts: Sequence[Any]
+    read_verbatim: Callable[..., pd.DataFrame]
+
+
+def are_table_files(source: Any) -> bool:
+    """Whether a source names CSV or Parquet files, a glob or a folder of them, and no dataset."""
+    if isinstance(source, list | tuple):
+        return bool(source) and all(map(are_table_files, source))
+    if not isinstance(source, str | os.PathLike):
+        return False
+    url = os.fspath(source)
+    suffix = plain_suffix(url)
+    if suffix in (*_TABLES, ".zarr"):
+        return suffix != ".zarr"
+    filesystem, path = fsspec.core.url_to_fs(url)
+    if any(c in path for c in "*?["):
+        return True
+    is_folder = filesystem.isdir(path) and not filesystem.exists(f"{path}/zarr.json")
+    known = (*_TABLES, *COMPRESSIONS)
+    return is_folder and any(p.lower().endswith(known) for p in filesystem.find(path))
+
+
+def read_frame(
+    source: Any,
+    *,
+    dtype: Any = None,
+    sep: str | None = None,
+    decimal: str | None = None,
+    thousands: str | None = None,
+    encoding: str | None = None,
+    na_values: Sequence[str] = (),
+    storage_options: Mapping[str, Any] | None = None,
+) -> Any:
+    """Open files of a table as a dask DataFrame, with a partition for each part of a file.
+
+    CSV files are read once for the types of their columns, which are the same in all files. A
+    column is numeric if all its values are numbers, or stand for missing ones as ``NA``, ``?`` and
+    ``-`` do. Otherwise its text stays as it is written, and so do codes such as 01067. Booleans and
+    dates are found in the same way; times with an offset become those of UTC. A warning names
+    columns that are nearly numbers or dates. ``attrs`` of the frame record decimal marks and date
+    formats, so that a `TableVectorizer` fitted on it reads later files in the same way.
+
+    Parameters
+    ----------
+    source : str, Path or list of them
+        CSV or Parquet files, as paths, globs, folders or fsspec URLs. A folder named ``year=2024``
+        adds a column ``year``.
+    dtype : type or dict of str to type, optional
+        Types of all columns, or of some, as in `pandas.read_csv`. If all have one, CSV files are
+        not read for their types.
+    sep, decimal, thousands, encoding : str, optional
+        Separator of columns, decimal mark, separator of thousands and encoding of CSV files. By
+        default they are found out: separator and encoding for each file, the others by column.
+    na_values : sequence of str or numbers
+        Further values that stand for missing ones, in all columns.
+    storage_options : dict, optional
+        Options for the filesystem of URLs, such as ``{"key": ..., "secret": ...}``.
+
+    Returns
+    -------
+    dask DataFrame
+        All rows, which are read when they are computed.
+
+    Raises
+    ------
+    IngestError
+        If files are missing or malformed, if their columns differ, or if values do not fit
+        ``dtype``.
+    """
+    kind, files = find_files(source, None, storage_options)
+    options = CsvOptions(sep, decimal, thousands, encoding, na_values)
+    return open_tables(kind, files, options, dtype).frame
+
+
+def open_for(model: Any, source: Any) -> OpenedTable:
+    """Open files for a fitted model, so that their text means what it meant in training."""
+    return open_tables(*find_files(source, None), get_csv_options(model))
+
+
+def get_csv_options(model: Any) -> CsvOptions:
+    """Return what the first step of a fitted model remembers of the text in its columns."""
+    if hasattr(model, "best_estimator_"):
+        return get_csv_options(model.best_estimator_)
+    if hasattr(model, "steps"):
+        steps = (step for _, step in model.steps if step not in (None, "passthrough"))
+        return get_csv_options(next(steps, None))
+    options: CsvOptions = model._csv_options() if hasattr(model, "_csv_options") else CsvOptions()
+    return options
+
+
+def open_tables(
+    kind: Format, files: Sequence[File], options: CsvOptions, dtype: Any = None
+) -> OpenedTable:
+    """Open CSV or Parquet files; `read_frame` explains the arguments."""
+    if kind == "svmlight":
+        raise IngestError(f"{files[0].url} has no named columns: give svmlight files to ingest")
+    if kind == "csv":
+        return _open_csv(files, options, dtype)
+    if options != CsvOptions():
+        raise IngestError(
+            "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
+            f"{kind}"
+        )
+    opened = _open_parquet(files)
+    return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
+
+
+def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list[str]:
+    """Return the columns of the first file and its folders, and refuse files that have others."""
+    names: list[str] = []
+    for file, own in zip(files, columns, strict=True):
+        found = list(dict.fromkeys([*own, *file.folders]))
+        names = names or found
+        missing = [name for name in names if name not in found]
+        extra = [name for name in found if name not in names]
+        if missing or extra:
+            parts = [f"lacks {', '.join(missing)}"] if missing else []
+            parts += [f"has {', '.join(extra)} besides"] if extra else []
+            raise IngestError(
+                f"columns differ: {file.url} {' and '.join(parts)}, compared with {files[0].url}"
+            )
+    return names
+
+
+def _summarise_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
+    return summarise_text(hide_missing(arrow().array([file.folders[name]]), missing))
+
+
+def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedTable:
+    import dask.dataframe as dd
+
+    heads = [csv_files.read_head(file, options) for file in files]
+    if note := next((head.note for head in heads if head.note), ""):
+        warn_of_data(f"{describe_files(files)}: lines before the names are left out: {note!r}")
+    names = _common_columns(files, [head.columns for head in heads])
+    given = dict(dtype) if isinstance(dtype, Mapping) else dict.fromkeys(names, dtype)
+    unknown = [name for name in given if name not in names]
+    if unknown:
+        raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
+    given |= {name: str for name in options.as_text if name in names}
+    given = {name: wanted for name, wanted in given.items() if wanted is not None}
+    text = ColumnType("str", options.missing)
+    form = NumberForm(options.decimals[0])
+    marks, is_plain = options.missing | MISSING_MARKS, form.decimal == "."
+    notation = Notation("" if is_plain else form.decimal)
+    types = {
+        name: text
+        if ColumnType(wanted).kind == "O"
+        else ColumnType(wanted, marks, form, is_plain=is_plain, notation=notation)
+        for name, wanted in given.items()
+    }
+    if len(types) < len(names):
+        parts, found = _scan_csv(files, [name for name in names if name not in types], options)
+        types |= found
+    else:
+        parts = [part for head in heads for part in csv_files.split_file(head)]
+    meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
+    meta.attrs.update(as_attrs({name: each.notation for name, each in types.items()}))
+    read = csv_files.read_part
+    frame = dd.from_map(read, parts, columns=names, types=types, attrs=meta.attrs, meta=meta)
+    others = {
+        name: wanted
+        for name, wanted in given.items()
+        if types[name] is text and wanted not in (str, "str", object, "object")
+    }
+    verbatim = partial(read, types={name: keep_verbatim(types[name]) for name in names}, attrs={})
+    return OpenedTable(frame.astype(others) if others else frame, parts, verbatim)
+
+
+def _scan_csv(
+    files: Sequence[File], names: list[str], options: CsvOptions
+) -> tuple[list[csv_files.CsvPart], dict[str, ColumnType]]:
+    """Read CSV files to find their parts and the types of columns, and warn of doubtful ones."""
+    scan = delayed(csv_files.scan_file, pure=False)
+    scans = run([scan(file, options, names) for file in files], is_local=False)
+    parts = [part for found, _ in scans for part in found]
+    summaries = dict.fromkeys(names, TextSummary())
+    for file, (_, found) in zip(files, scans, strict=True):
+        for name in names:
+            in_folder = name not in found
+            summaries[name] += (
+                _summarise_folder(file, name, options.missing) if in_folder else found[name]
+            )
+    types, doubts = choose_types(summaries, options, all(part.sep == "," for part in parts))
+    if doubts and options.warns:
+        reasons = "\n".join(f"- {name!r}: {reason}" for name, reason in doubts.items())
+        warn_of_data(
+            f"{describe_files(files)}: some columns stay text. Where that is right, "
+            f"read_frame(..., dtype={{{next(iter(doubts))!r}: str}}) does not warn.\n{reasons}"
+        )
+    return parts, types
+
+
+@dataclass(frozen=True)
+class _ParquetSchema:
+    """The columns of a table in Parquet files.
+
+    ``types`` is a pyarrow.Schema that holds the values of all files, and some are missing in the
+    columns ``with_gaps``. ``index`` is the column that pandas wrote as the index, or the start and
+    step of the numbers in it. ``attrs`` has the notation of the CSV files that the rows came from.
+    """
+
+    types: Any
+    with_gaps: frozenset[str]
+    index: Any
+    attrs: Mapping[str, str]
+
+    @property
+    def columns(self) -> list[str]:
+        """Names of the columns, without the index."""
+        return [name for name in self.types.names if name != self.index]
+
+
+def _open_parquet(files: Sequence[File]) -> OpenedTable:
+    import dask.dataframe as dd
+
+    pa, scan = arrow(), delayed(_scan_parquet, pure=False)
+    scans = run([scan(file) for file in files], is_local=False)
+    schemas = [schema for _, schema in scans]
+    names = _common_columns(files, [schema.columns for schema in schemas])
+    try:
+        types = pa.unify_schemas([each.types for each in schemas], promote_options="permissive")
+    except (pa.ArrowTypeError, pa.ArrowInvalid) as error:
+        raise IngestError(
+            f"a column of {describe_files(files)} has types that do not go together: {error}. "
+            "Write it with the same type in all files"
+        ) from error
+    with_gaps = frozenset().union(*(each.with_gaps for each in schemas))
+    schema = _ParquetSchema(types, with_gaps, schemas[0].index, schemas[0].attrs)
+    options = CsvOptions(decimal=".")
+    in_folders = {
+        name: reduce(add, (_summarise_folder(file, name, options.missing) for file in files))
+        for name in names
+        if name not in schema.columns
+    }
+    of_folders, _ = choose_types(in_folders, options, are_commas_separators=False)
+    parts = [part for found, _ in scans for part in found]
+    verbatim = partial(_read_parquet_verbatim, schema=schema, of_folders=of_folders)
+    is_decimal = arrow("types").is_decimal
+    fields = [each.with_type(pa.float64()) if is_decimal(each.type) else each for each in types]
+    schema = replace(schema, types=pa.schema(fields))
+    meta = clear_known_categories(_read_parquet(parts[0], names, schema, of_folders)[:0])
+    frame = dd.from_map(
+        _read_parquet, parts, columns=names, schema=schema, of_folders=of_folders, meta=meta
+    )
+    return OpenedTable(frame, parts, verbatim)
+
+
+def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
+    """Read the footer of a file: its row groups, small ones together, and its columns."""
+    with file.open() as stream:
+        reader = arrow("parquet").ParquetFile(stream)
+        schema, metadata = reader.schema_arrow, reader.metadata
+    groups = [metadata.row_group(i) for i in range(metadata.num_row_groups)]
+    n_bytes = np.cumsum([0, *(group.total_byte_size for group in groups)])
+    first_rows = np.cumsum([0, *(group.num_rows for group in groups)]).tolist()
+    starts = np.unique(n_bytes[:-1] // _PART_BYTES, return_index=True)[1].tolist() or [0]
+    parts = [
+        (file, list(range(start, end)), first_rows[start])
+        for start, end in pairwise([*starts, len(groups)])
+    ]
+    with_gaps = {
+        column.path_in_schema.partition(".")[0]
+        for group in groups
+        if group.num_rows
+        for column in map(group.column, range(group.num_columns))
+        if column.statistics is None or column.statistics.null_count != 0
+    }
+    of_pandas = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
+    index = of_pandas.get("index_columns", ())
+    attrs = {
+        name: text for name, text in of_pandas.get("attributes", {}).items() if name == ATTRIBUTE
+    }
+    return parts, _ParquetSchema(
+        schema.remove_metadata(), frozenset(with_gaps), index[0] if len(index) == 1 else None, attrs
+    )
+
+
+def _read_parquet(
+    part: _ParquetPart,
+    columns: Sequence[str],
+    schema: _ParquetSchema,
+    of_folders: Mapping[str, ColumnType],
+) -> pd.DataFrame:
+    """Read some columns of a part, with the index that pandas wrote, and those ``of_folders``."""
+    pa, types, index = arrow(), arrow("types"), schema.index
+    names = [name for name in columns if name not in of_folders]
+    names += [index] if isinstance(index, str) else []
+    file, groups, first_row = part
+    with file.open() as stream:
+        reader = arrow("parquet").ParquetFile(stream)
+        table = reader.read_row_groups(groups, columns=names, use_threads=False)
+    # Types are the same in all parts, whatever is missing in this one.
+    fields, dtypes = [], {}
+    for field in map(schema.types.field, names):
+        dtype = field.type
+        if types.is_dictionary(dtype):
+            dtype, dtypes[field.name] = dtype.value_type, "category"
+        elif field.name in schema.with_gaps and types.is_integer(dtype):
+            dtypes[field.name] = str(dtype).replace("int", "Int").replace("uI", "UI")
+        elif field.name in schema.with_gaps and types.is_boolean(dtype):
+            dtypes[field.name] = "boolean"
+        fields.append(field.with_type(dtype))
+    plain = table.select(names).cast(pa.schema(fields))
+    frame: pd.DataFrame = plain.to_pandas(integer_object_nulls=True).astype(dtypes)
+    for name in of_folders.keys() & columns:
+        text = pa.repeat(file.folders[name], table.num_rows)
+        frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
+    if isinstance(index, str):
+        frame = frame.set_index(index)
+    elif index is not None:
+        first = index["start"] + first_row * index["step"]
+        stop = first + len(frame) * index["step"]
+        frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
+    frame.attrs.update(schema.attrs)
+    return frame[list(columns)]
+
+
+def _read_parquet_verbatim(
+    part: _ParquetPart,
+    columns: Sequence[str],
+    schema: _ParquetSchema,
+    of_folders: Mapping[str, ColumnType],
+) -> pd.DataFrame:
+    """Read columns with types that hold their values exactly, and are the same in all parts."""
+    kept = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
+    frame = _read_parquet(part, columns, schema, kept)
+    for name in {*columns} - kept.keys():
+        if isinstance(frame[name].dtype, pd.CategoricalDtype):
+            frame[name] = frame[name].astype(
+                pd.ArrowDtype(schema.types.field(name).type.value_type)
+            )
+        elif frame[name].dtype == object:  # such as decimals, dates and bytes
+            frame[name] = frame[name].astype(pd.ArrowDtype(schema.types.field(name).type))
+    return frame
+
+
+def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
+    """Write a dask DataFrame as Parquet files, one for each partition.
+
+    StoreExistsError says that the folder exists and is not to be overwritten.
+    """
+    if Path(folder).exists() and not overwrite:
+        raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
+    frame.to_parquet(folder, write_index=False, overwrite=overwrite)

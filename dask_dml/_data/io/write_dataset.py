@@ -1,0 +1,565 @@
+"""Writes rows of any container to a store, in blocks that keep their order."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from operator import attrgetter
+from typing import Any, Literal, cast
+
+import dask.array as da
+import numpy as np
+from dask.base import compute, is_dask_collection
+from dask.delayed import delayed
+from numpy.typing import NDArray
+from scipy.sparse import issparse
+
+from dask_dml._data.chunking import BlockGrid, Layout, make_grid
+from dask_dml._data.compute import cluster_client, run, using_cluster
+from dask_dml._data.dask_collections import (
+    Sliced,
+    delayed_chunks,
+    find_chunk_sizes,
+    is_frame,
+    lazy_arrays,
+    unwrap_array,
+)
+from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dtypes import (
+    check_numeric,
+    default_names,
+    float_type,
+    frame_block,
+    is_sparse,
+    object_block,
+)
+from dask_dml._data.zarr.atomic_write import draft
+from dask_dml._data.zarr.feature_formats import (
+    CategoricalFeatures,
+    Features,
+    SparseFeatures,
+    sparse_nbytes,
+)
+from dask_dml._data.zarr.locations import Place, find_place, is_process_local
+from dask_dml._data.zarr.store import (
+    Group,
+    ZarrArray,
+    check_all_chunks_arrived,
+    check_free,
+    create_array,
+    seal,
+    write_chunk,
+    write_whole,
+)
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import as_csr, empty_csr, row_counts
+from dask_dml._matrix.sampling import draw_sample
+from dask_dml.errors import DataError, IncompatibleError
+
+# The sample is read whole, by each process that opens it.
+_SAMPLE_BYTES = 16_000_000
+# Distinct values of y that can be classes: labels, and integers.
+MAX_LABELS = 10_000
+_MAX_INTEGER_CLASSES = 1_000
+
+
+def write_dataset(
+    store: Any,
+    X: Any,
+    y: Any,
+    layout: Layout = "horizontal",
+    chunks: Any = "auto",
+    feature_names: Sequence[str] | None = None,
+    sample_weight: Any = None,
+    ids: Any = None,
+    overwrite: bool = False,
+    *,
+    target: str | None = None,
+    sample_rows: int | Literal["auto"] = "auto",
+    seed: int = 0,
+    storage_options: Mapping[str, Any] | None = None,
+) -> Dataset:
+    """Write rows to a Zarr store, in blocks and in their order.
+
+    Parameters
+    ----------
+    store : str, Path or zarr store
+        A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. A dataset can be
+        opened once it is complete.
+    X : array-like, sparse matrix, dask array, pandas, dask or polars DataFrame
+        Features of shape (n, p). float32 and float64 are kept, float16 becomes float32, other
+        numbers and booleans float64. NaN is allowed. Sparse matrices and dask arrays of sparse
+        blocks are stored as CSR. Dask collections are computed twice if their lengths are unknown
+        or their blocks are sparse.
+    y : array-like, dask array, Series or None
+        Target of shape (n,). Strings and booleans are stored as codes of the sorted labels. Pass
+        None if another owner of the same rows has the target; `ids` then join the two stores.
+    layout : {"horizontal", "vertical", "hybrid"}
+        Cut blocks of whole rows, of whole columns, or both ways.
+    chunks : "auto", (int, int), dict or int
+        Rows and columns of a block; "auto" makes blocks of at most 32 MB.
+    feature_names : sequence of str, optional
+        By default the columns of a DataFrame, else x0, x1, ...
+    sample_weight : array-like, dask array or Series, optional
+        Weights of shape (n,), finite and not negative.
+    ids : array-like, dask array or Series, optional
+        Integers or strings of shape (n,) that identify the rows. Required if y is None.
+    overwrite : bool
+        Replace an existing Zarr store. It stays until the new one is complete, so X and y may be
+        read from it. Files that are no Zarr store are never replaced.
+    target : str, optional
+        Name of y; by default the name of a Series.
+    sample_rows : int or "auto"
+        Rows of the random sample that is stored beside the data. "auto" takes 10,000 rows or 40 for
+        each column, whichever is more, but at most 16 MB.
+    seed : int
+        Seed of the sample.
+    storage_options : dict, optional
+        Options for the filesystem of a URL, such as ``{"key": ..., "secret": ...}``, as in pandas
+        and Dask. They are sent to workers with the dataset.
+
+    Returns
+    -------
+    Dataset
+
+    Raises
+    ------
+    DataError
+        If shapes or values cannot be stored; the message names the argument.
+    StoreExistsError
+        If ``store`` exists and ``overwrite`` is False, or if it is not a Zarr store.
+    StoreError
+        If the store refuses access or does not answer in time.
+    IncompatibleError
+        If ``chunks`` do not fit the ``layout``, if the layout cuts sparse rows, or if there are
+        ``storage_options`` and ``store`` is not a URL.
+
+    Notes
+    -----
+    The workers of the current cluster write the blocks of dask collections that they compute.
+    Without a cluster, and for other inputs, threads of this process write them.
+    """
+    place = find_place(store, storage_options)
+    check_free(place, overwrite, "dataset")
+    if y is None and (ids is None or target is not None):
+        given = "ids are missing" if ids is None else f"target={target!r} names it"
+        raise DataError(
+            f"y is None and {given}: a store without y holds columns of an owner, which are joined "
+            "by ids to those of the owner of the target. Pass ids=..., or y"
+        )
+    columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
+    rows = read_rows(X, "X", feature_names, chunks, layout, **columns)
+    return write_rows(
+        rows if target is None else replace(rows, target_name=target),
+        None if y is None else describe_target(rows.columns["y"], rows.is_local),
+        place,
+        layout=layout,
+        chunks=chunks,
+        overwrite=overwrite,
+        sample_rows=sample_rows,
+        seed=seed,
+    )
+
+
+@dataclass(frozen=True)
+class InputRows:
+    """Features X of shape (n, p), and the columns that belong to them: y, sample_weight and ids.
+
+    All are dask arrays of known lengths. If ``is_local``, threads of this process compute them.
+    Blocks of X hold floats; with ``categories``, each is a `CategoricalBlock`. ``target_name`` is
+    the name of y, if it has one.
+    """
+
+    X: da.Array
+    names: list[str]
+    columns: dict[str, da.Array]
+    target_name: str | None
+    is_local: bool
+    categories: Mapping[str, list[Any]] = field(default_factory=dict)
+
+
+def read_rows(
+    X: Any,
+    argument: str = "X",
+    feature_names: Sequence[str] | None = None,
+    chunks: Any = "auto",
+    layout: Layout = "horizontal",
+    **columns: Any,
+) -> InputRows:
+    """Open features, and the columns that belong to them, by the names of their arguments.
+
+    Features in this process are cut by ``chunks`` and ``layout``, without a copy of the whole. A
+    dask collection of unknown length is computed once to count its rows. ``argument`` is the name
+    of X in errors.
+
+    DataError refuses X if it is not 2-D, has no row or column, or holds other values than real
+    numbers, and a column that is not 1-D or has another length than X.
+    """
+    X = unwrap_array(X, argument)
+    given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
+    is_local = not any(map(is_dask_collection, (X, *given.values())))
+    blocks = X if is_dask_collection(X) else _cut_local(X, argument, chunks, layout)
+    arrays = lazy_arrays(X=blocks, **given)
+    arrays = dict(zip(arrays, find_chunk_sizes(*arrays.values()), strict=True))
+    blocks = arrays.pop("X")
+    _check_shape(blocks, argument)
+    for name, column in arrays.items():
+        if column.ndim == 2 and column.shape[1] == 1:
+            arrays[name] = column = column[:, 0]
+        if column.ndim != 1:
+            raise DataError(f"{name} must have 1 dimension, found shape {column.shape}")
+        if len(column) != len(blocks):
+            raise DataError(f"{name} has {len(column)} values and X has {len(blocks)} rows")
+    dtype = block_dtype(blocks.dtype, argument)
+    form: Any = partial(frame_block, dtype=dtype) if is_frame(X) else dense_block
+    meta: Any = np.empty((0, 0), dtype)
+    if issparse(blocks._meta):
+        form, meta = partial(as_csr, dtype=dtype), empty_csr(blocks.shape[1], dtype)
+    y = given.get("y")  # a Series, or a frame of one column, has the name of the target
+    name = getattr(y, "columns", [getattr(y, "name", None)])[0]
+    return InputRows(
+        blocks.map_blocks(form, dtype=dtype, meta=meta),
+        _choose_names(feature_names, X, blocks.shape[1]),
+        arrays,
+        name if isinstance(name, str) and not isinstance(y, da.Array) else None,
+        is_local,
+    )
+
+
+def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
+    """Cut features in this process into blocks."""
+    if is_frame(X):
+        check_numeric(X)
+        dtype = float_type(X.dtypes)
+        X = frame_block(X, dtype, is_sparse=True) if is_sparse(X.dtypes) else X
+    else:
+        X = X if issparse(X) else np.asarray(X)
+        X = object_block(X) if X.dtype == object and X.ndim == 2 else X
+        dtype = block_dtype(X.dtype, argument)
+    _check_shape(X, argument)
+    n_rows, n_columns = X.shape
+    value_nbytes, meta = float(dtype.itemsize), np.empty((0, 0), dtype)
+    if issparse(X):
+        X, meta = as_csr(X, dtype), empty_csr(n_columns, dtype)
+        value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / (n_rows * n_columns)
+    grid = make_grid(n_rows, n_columns, value_nbytes, chunks, layout)
+    cut, rows = (grid.row_chunks, grid.column_chunks), Sliced(X, dtype)
+    return cast(da.Array, da.from_array(rows, cut, name=False, asarray=False, meta=meta))
+
+
+def _check_shape(X: Any, argument: str) -> None:
+    if X.ndim != 2:
+        raise DataError(f"{argument} must have 2 dimensions, found shape {X.shape}")
+    if 0 in X.shape:
+        raise DataError(f"{argument} has shape {X.shape}: it needs a row and a column")
+
+
+def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
+    """Return the float type in which values of ``dtype`` are stored.
+
+    float32 and float64 stay, float16 becomes float32, and all other real numbers float64. DataError
+    refuses other values.
+    """
+    if getattr(dtype, "kind", "O") not in "fbiu":
+        raise DataError(
+            f"{argument} holds {dtype} values and real numbers are needed: convert it, for example "
+            f"with {argument}.astype('float64')"
+        )
+    return np.dtype(np.float32 if dtype.kind == "f" and dtype.itemsize <= 4 else np.float64)
+
+
+def dense_block(block: Any) -> NDArray[Any]:
+    """Convert a dense or sparse block to a dense array of floats."""
+    block = block.toarray() if hasattr(block, "toarray") else np.asarray(block)
+    return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))
+
+
+def _choose_names(given: Sequence[str] | None, X: Any, n_columns: int) -> list[str]:
+    """Return the given names, or else those of the input, or else x0, x1, ...; refuse odd ones."""
+    own = map(str, getattr(X, "columns", default_names(n_columns)))
+    names: list[Any] = [*(own if given is None else given)]
+    if len(names) != n_columns:
+        raise DataError(f"feature_names has {len(names)} names and X has {n_columns} columns")
+    odd = [name for name in names if not isinstance(name, str)]
+    if odd:
+        raise DataError(f"feature_names must be strings, found {odd[0]!r}")
+    if len(set(names)) < n_columns:
+        twice = sorted({name for name in names if names.count(name) > 1})
+        raise DataError(f"feature_names must be unique, found more than once: {', '.join(twice)}")
+    return [str(name) for name in names]
+
+
+@dataclass(frozen=True)
+class Target:
+    """The form in which y is stored: as numbers, or as codes of sorted ``labels``.
+
+    ``dtype`` is the type of the stored numbers or codes.
+    """
+
+    dtype: np.dtype[Any]
+    labels: NDArray[Any] | None = None
+
+    @classmethod
+    def of_labels(cls, labels: NDArray[Any]) -> Target:
+        """Store sorted labels as codes, in the smallest integers that hold them."""
+        return cls(np.min_scalar_type(-max(len(labels), 1)), labels)
+
+    @property
+    def is_integer(self) -> bool:
+        """Whether y is stored as integers, which may be classes."""
+        return self.labels is None and self.dtype.kind in "iu"
+
+    def encode(self, block: Any) -> NDArray[Any]:
+        """Return the stored values of a block of y."""
+        if self.labels is None:
+            return np.asarray(block, dtype=self.dtype)
+        import pandas as pd
+
+        return np.asarray(pd.Index(self.labels).get_indexer(block)).astype(self.dtype)
+
+
+def describe_target(y: da.Array, is_local: bool) -> Target:
+    """Decide how y is stored; this computes its labels if they are not numbers.
+
+    DataError refuses labels that are missing, of mixed types or too many.
+    """
+    import pandas as pd
+
+    kind = y.dtype.kind
+    if kind in "fiu":
+        return Target(block_dtype(y.dtype, "y") if kind == "f" else y.dtype.newbyteorder("="))
+    if kind == "b":
+        return Target.of_labels(np.array([False, True]))
+    parts = run([delayed(_find_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local)
+    labels = pd.unique(np.concatenate(parts))
+    if len(labels) > MAX_LABELS:
+        raise DataError(
+            f"y has more than {MAX_LABELS:,} distinct labels: is it the column to predict?"
+        )
+    found = pd.api.types.infer_dtype(labels)
+    if found == "boolean":
+        return Target.of_labels(np.array([False, True]))
+    if found in ("integer", "floating", "mixed-integer-float"):
+        return Target(np.dtype(np.int64 if found == "integer" else np.float64))
+    if found != "string":
+        types = ", ".join(sorted({type(label).__name__ for label in labels}))
+        raise DataError(f"y mixes or holds values of type {types}: use only numbers, or only str")
+    return Target.of_labels(np.sort(labels).astype(str if kind == "U" else object))
+
+
+def _find_labels(block: Any, index: int) -> NDArray[Any]:
+    """Return the distinct values of a block of y, but not more than are refused."""
+    import pandas as pd
+
+    values = np.asarray(block, dtype=object)
+    missing = np.flatnonzero(pd.isna(values))
+    if missing.size:
+        raise DataError(
+            f"y has {missing.size} missing values in block {index}, the first in its row "
+            f"{missing[0]}: drop those rows"
+        )
+    return pd.unique(values)[: MAX_LABELS + 1]
+
+
+def _find_integers(values: NDArray[Any]) -> list[int]:
+    """Return the distinct integers of a block of y, but not more than tell that these are many."""
+    distinct: list[int] = np.unique(values)[: _MAX_INTEGER_CLASSES + 1].tolist()
+    return distinct
+
+
+def _check_weights(values: Any, index: int) -> NDArray[Any]:
+    """Return a block of sample weights as floats; refuse NaN, infinite and negative ones."""
+    weights = np.asarray(values, block_dtype(values.dtype, "sample_weight"))
+    bad = np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))
+    if bad.size:
+        raise DataError(
+            f"sample_weight must be finite and not negative, found {weights[bad[0]]} in row "
+            f"{bad[0]} of block {index}, and {bad.size - 1} more in that block"
+        )
+    return weights
+
+
+def _check_ids(values: Any, index: int) -> NDArray[Any]:
+    """Return a block of row ids; refuse missing ones and other values than integers and strings."""
+    ids = np.asarray(values)
+    if ids.dtype.kind in "iu":
+        return ids
+    odd = [(row, value) for row, value in enumerate(ids.tolist()) if not isinstance(value, str)]
+    if odd:
+        row, value = odd[0]
+        raise DataError(f"ids must be strings, found {value!r} in row {row} of block {index}")
+    return ids.astype(object)
+
+
+def write_rows(
+    rows: InputRows,
+    target: Target | None,
+    place: Place,
+    *,
+    layout: Layout,
+    chunks: Any,
+    overwrite: bool,
+    sample_rows: int | Literal["auto"] = "auto",
+    seed: int = 0,
+) -> Dataset:
+    """Write rows, with y in the form of the ``target``.
+
+    Workers of the current cluster compute and write the blocks, unless they are local.
+    `write_dataset` explains the other arguments.
+    """
+    features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
+    n_sample = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
+    row_blocks = _cut_rows(rows, features, grid)
+    dtypes: dict[str, Any] = {} if target is None else {"y": target.dtype}
+    if "sample_weight" in rows.columns:
+        dtypes["sample_weight"] = np.dtype(np.float64)
+    if "ids" in rows.columns:
+        dtypes["ids"] = dtype = rows.columns["ids"].dtype.newbyteorder("=")
+        if dtype.kind not in "iuOUT":
+            raise DataError(f"ids must be integers or strings, found {dtype}")
+    with draft(place, overwrite) as group:
+        arrays = features.create(group, grid)
+        for name, dtype in dtypes.items():
+            arrays[name] = create_array(group, name, (grid.n_rows,), dtype, grid.row_chunks[:1])
+        drawn = draw_sample(grid.row_chunks, n_sample, seed)
+        write = partial(_plan_row_block, arrays, grid, features, target)
+        if is_process_local(place.store) and not rows.is_local and cluster_client() is not None:
+            # The store is in this process's memory: workers would write to copies of it.
+            written = []
+            for sampled, row_block in zip(drawn, row_blocks, strict=True):
+                with using_cluster():
+                    computed = compute(*row_block)
+                written += run([write(sampled, computed)], is_local=True)
+        else:
+            written = run([*map(write, drawn, row_blocks)], rows.is_local)
+        check_all_chunks_arrived(arrays, place)
+        starts = np.cumsum((0, *grid.row_chunks))
+        numbers = [start + own for start, own in zip(starts, drawn, strict=False)]
+        samples = _write_sample(group, features, np.concatenate(numbers), written)
+        labels = None if target is None else target.labels
+        classes = None if labels is None else labels.tolist()
+        if target is not None and target.is_integer:
+            integers = {value for _, _, distinct in written for value in distinct}
+            classes = sorted(integers) if len(integers) <= _MAX_INTEGER_CLASSES else None
+        manifest = {
+            "layout": layout,
+            "n_rows": grid.n_rows,
+            "n_columns": grid.n_columns,
+            "dtype": str(features.dtype),
+            "features": features.manifest(),
+            "feature_names": rows.names,
+            "target": rows.target_name,
+            "labels": None if labels is None else labels.dtype.kind,
+            "classes": classes,
+            "sample": {"rows": n_sample, "seed": seed},
+        }
+        seal(group, "dataset", [*arrays, *samples], manifest)
+    return open_dataset(place)
+
+
+def _plan_features(
+    rows: InputRows, chunks: Any, layout: Layout
+) -> tuple[Features, BlockGrid, float]:
+    """Return the form of the features in a store, their grid, and the mean bytes of a value."""
+    (n_rows, n_columns), dtype = rows.X.shape, rows.X.dtype
+    n_numbers = n_columns - sum(map(len, rows.categories.values()))
+    nbytes = n_rows * (n_numbers * dtype.itemsize + 4 * len(rows.categories))
+    is_sparse = issparse(rows.X._meta)
+    if is_sparse:
+        if layout != "horizontal":
+            raise IncompatibleError(
+                f"X is sparse, and layout={layout!r} cuts rows: blocks of sparse rows hold whole "
+                "ones. Use layout='horizontal', or dense blocks (X.toarray(), or of a dask array "
+                "X.map_blocks(lambda block: block.toarray()))"
+            )
+        blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
+        counts = np.concatenate(run([*map(delayed(row_counts), blocks)], rows.is_local))
+        nbytes = sparse_nbytes(int(counts.sum()), n_rows, dtype)
+    mean_nbytes = nbytes / (n_rows * n_columns)
+    grid = make_grid(n_rows, n_columns, mean_nbytes, chunks, layout)
+    if is_sparse:
+        return SparseFeatures.of_rows(dtype, counts, grid), grid, mean_nbytes
+    if rows.categories:
+        return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, mean_nbytes
+    return Features(dtype), grid, mean_nbytes
+
+
+def _sample_size(asked: Any, n_rows: int, n_columns: int, itemsize: float) -> int:
+    """Return the number of rows in the sample; see ``sample_rows`` of `write_dataset`."""
+    if asked == "auto":
+        limit = max(1, int(_SAMPLE_BYTES / (n_columns * itemsize)))
+        return min(n_rows, max(10_000, 40 * n_columns), limit)
+    if not isinstance(asked, int | np.integer) or not 1 <= asked <= n_rows:
+        raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {asked!r}")
+    return int(asked)
+
+
+def _cut_rows(
+    rows: InputRows, features: Features, grid: BlockGrid
+) -> list[tuple[int, list[Any], dict[str, Any]]]:
+    """Return each row of blocks: its number, its blocks, and the columns beside them by name."""
+    arrays = dict(rows.columns)
+    if isinstance(features, CategoricalFeatures):
+        # Dask does not join blocks with codes.
+        for name, width in (("numbers", features.n_numbers), ("codes", len(features.sizes))):
+            chunks, meta = (rows.X.chunks[0], (width,)), np.empty((0, 0))
+            arrays[name] = rows.X.map_blocks(attrgetter(name), chunks=chunks, meta=meta)
+    else:
+        arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
+    arrays = {name: array.rechunk({0: grid.row_chunks}) for name, array in arrays.items()}
+    lazy = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
+    if isinstance(features, CategoricalFeatures):
+        join = delayed(CategoricalBlock)
+        pairs = zip(lazy.pop("numbers")[:, 0], lazy.pop("codes")[:, 0], strict=True)
+        blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
+    else:
+        blocks = lazy.pop("X").tolist()
+    return [
+        (i, row, {name: each[i] for name, each in lazy.items()}) for i, row in enumerate(blocks)
+    ]
+
+
+def _plan_row_block(
+    arrays: Mapping[str, ZarrArray],
+    grid: BlockGrid,
+    features: Features,
+    target: Target | None,
+    drawn: NDArray[np.int64],
+    row_block: tuple[int, list[Any], dict[str, Any]],
+) -> list[Any]:
+    """Return tasks that write a row of blocks and the columns beside them, given by `_cut_rows`.
+
+    Their results are the ``drawn`` rows of the blocks and of the columns, for the sample, and the
+    distinct integers of y.
+    """
+    i, blocks, columns = row_block
+    call = partial(delayed, pure=False)
+    own = {name: arrays[name] for name in features.names}
+    write = call(features.write)
+    X = [write(own, grid, (i, j), block, drawn) for j, block in enumerate(blocks)]
+    integers, values = None, {}
+    if target is not None:
+        values["y"] = call(target.encode)(columns["y"])
+        integers = call(_find_integers)(values["y"]) if target.is_integer else None
+    if "sample_weight" in columns:
+        values["sample_weight"] = call(_check_weights)(columns["sample_weight"], i)
+    if "ids" in columns:
+        values["ids"] = call(_check_ids)(columns["ids"], i)
+    sampled = {
+        name: call(write_chunk)(arrays[name], (i,), each, drawn) for name, each in values.items()
+    }
+    return [X, sampled, integers]
+
+
+def _write_sample(
+    group: Group, features: Features, numbers: NDArray[np.int64], written: list[Any]
+) -> list[str]:
+    """Write the sampled rows, which have these numbers, and return the names of their arrays."""
+    features.write_sample(group, [X for X, _, _ in written])
+    sample = {"index": numbers}
+    for name in {"y", "sample_weight"} & written[0][1].keys():
+        sample[name] = np.concatenate([sampled[name] for _, sampled, _ in written])
+    for name, values in sample.items():
+        write_whole(group, f"sample/{name}", values)
+    return [f"sample/{name}" for name in (*features.names, *sample)]

@@ -1,0 +1,1 @@
+"""Federated data, whose columns or rows belong to several parties."""

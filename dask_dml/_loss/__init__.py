@@ -1,0 +1,1 @@
+"""Loss functions, shared by linear models and trees."""

@@ -1,0 +1,201 @@
+"""Sums over the stored values of sparse rows."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+import numpy as np
+from numba import types
+from numpy.typing import NDArray
+
+from dask_dml._matrix.kernels.jit import changed, compiled, read_only
+from dask_dml._matrix.kernels.products import complete_gram
+from dask_dml._utils.typing import Array
+
+
+@dataclass(frozen=True, slots=True)
+class CsrRows:
+    """Rows in canonical CSR form; see `ImplicitRows` for the methods."""
+
+    data: NDArray[Any]  # float32 or float64
+    indices: NDArray[Any]
+    indptr: NDArray[Any]
+    n_columns: int
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        return len(self.indptr) - 1, self.n_columns
+
+    def __getitem__(self, rows: slice) -> Self:
+        return replace(self, indptr=self.indptr[rows.start : rows.stop + 1])
+
+    def find_full_columns(self) -> NDArray[np.bool_]:
+        count = np.zeros(self.n_columns, dtype=np.int64)
+        self._run(_count_rows, count)
+        return np.asarray(count == self.shape[0])
+
+    def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
+        self._run(_put_scores, shift, coef, constant, scores)
+
+    def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
+        self._run(_add_gradient, shift, residuals, gradient)
+
+    def start_gram(self) -> Array:
+        """Return the upper triangle of a Gram matrix, with ones last."""
+        return np.zeros((self.n_columns + 1,) * 2)
+
+    def add_gram(self, shift: Array, curvatures: Array, sums: Array) -> None:
+        self._run(_add_gram, shift, curvatures, sums)
+
+    def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
+        return complete_gram(sums, center)
+
+    def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
+        self._run(_add_moments, weight, moments, count)
+
+    def _run(self, function: Callable[..., None], *arguments: NDArray[Any]) -> None:
+        kernel = _kernel(function, self.data.dtype, self.indices.dtype)
+        kernel(self.data, self.indices, self.indptr, *arguments)
+
+
+@functools.cache
+def _kernel(function: Callable[..., None], value: Any, index: Any) -> Any:
+    rows = read_only(1, value), read_only(1, index), read_only(1, index)
+    return compiled(function, types.void(*rows, *_ARGUMENTS[function]))
+
+
+def _put_scores(
+    data: Any,
+    indices: Any,
+    indptr: Any,
+    shift: Array,
+    coef: Array,
+    constant: Array,
+    scores: Array,
+) -> None:
+    n_rows, n_outputs = scores.shape
+    is_shifted = len(shift) > 0
+    for i in range(n_rows):
+        first, last = indptr[i], indptr[i + 1]
+        if n_outputs == 1:
+            score = 0.0
+            for at in range(first, last):
+                j = np.uint64(indices[at])
+                x = np.float64(data[at])
+                if is_shifted:
+                    x -= shift[j]
+                score += x * coef[j, 0]
+            scores[i, 0] = score + constant[0]
+            continue
+        scores[i] = 0.0
+        for at in range(first, last):
+            j = np.uint64(indices[at])
+            x = np.float64(data[at])
+            if is_shifted:
+                x -= shift[j]
+            for k in range(n_outputs):
+                scores[i, k] += x * coef[j, k]
+        for k in range(n_outputs):
+            scores[i, k] += constant[k]
+
+
+def _add_gradient(
+    data: Any,
+    indices: Any,
+    indptr: Any,
+    shift: Array,
+    residuals: Array,
+    gradient: Array,
+) -> None:
+    n_rows, n_outputs = residuals.shape
+    ones = len(gradient) - 1
+    is_shifted = len(shift) > 0
+    for i in range(n_rows):
+        residual = residuals[i]
+        for at in range(indptr[i], indptr[i + 1]):
+            j = np.uint64(indices[at])
+            x = np.float64(data[at])
+            if is_shifted:
+                x -= shift[j]
+            for k in range(n_outputs):
+                gradient[j, k] += residual[k] * x
+        for k in range(n_outputs):
+            gradient[ones, k] += residual[k]
+
+
+def _add_gram(
+    data: Any,
+    indices: Any,
+    indptr: Any,
+    shift: Array,
+    curvatures: Array,
+    gram: Array,
+) -> None:
+    """Add to the upper triangle, which sorted columns with ones last never leave."""
+    ones = len(gram) - 1
+    is_shifted = len(shift) > 0
+    for i in range(len(curvatures)):
+        curvature = curvatures[i]
+        first, last = indptr[i], indptr[i + 1]
+        for at in range(first, last):
+            a = np.uint64(indices[at])
+            x = np.float64(data[at])
+            if is_shifted:
+                x -= shift[a]
+            scaled = curvature * x
+            row = gram[a]
+            for other in range(at, last):
+                b = np.uint64(indices[other])
+                y = np.float64(data[other])
+                if is_shifted:
+                    y -= shift[b]
+                row[b] += scaled * y
+            row[ones] += scaled
+        gram[ones, ones] += curvature
+
+
+def _count_rows(data: Any, indices: Any, indptr: Any, count: NDArray[np.int64]) -> None:
+    """Count until every column has missed a row. Columns with values in all rows count right."""
+    for i in range(len(indptr) - 1):
+        n_left = 0
+        for at in range(indptr[i], indptr[i + 1]):
+            j = np.uint64(indices[at])
+            if count[j] == i:
+                count[j] = i + 1
+                n_left += 1
+        if n_left == 0:
+            return
+
+
+def _add_moments(
+    data: Any,
+    indices: Any,
+    indptr: Any,
+    weight: Array,
+    moments: Array,
+    count: NDArray[np.int64],
+) -> None:
+    is_weighted = len(weight) > 0
+    for i in range(len(indptr) - 1):
+        w = weight[i] if is_weighted else 1.0
+        for at in range(indptr[i], indptr[i + 1]):
+            j = np.uint64(indices[at])
+            x = np.float64(data[at])
+            moments[0, j] += w * x
+            moments[1, j] += w * (x * x)
+            moments[2, j] = min(moments[2, j], x)
+            moments[3, j] = max(moments[3, j], x)
+            count[j] += 1
+
+
+# Types of the arguments after the rows.
+_ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
+    _put_scores: (read_only(1), read_only(2), read_only(1), changed(2)),
+    _add_gradient: (read_only(1), read_only(2), changed(2)),
+    _add_gram: (read_only(1), read_only(1), changed(2)),
+    _count_rows: (changed(1, types.int64),),
+    _add_moments: (read_only(1), changed(2), changed(1, types.int64)),
+}

@@ -1,0 +1,127 @@
+"""Results as texts, tables and JSON, and files of predictions, written block by block."""
+
+from __future__ import annotations
+
+import html
+import math
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from dask_dml._data.io.file_schema import arrow
+from dask_dml._utils.paths import written_beside
+from dask_dml.errors import DataError
+
+_number = "{:.4g}".format
+
+
+class Printed:
+    """Base of results that consist of texts and tables."""
+
+    # Rows of a long table that are shown; None for all.
+    _most_rows: int | None = 30
+
+    def _parts(self) -> Sequence[str | pd.DataFrame]:
+        """Return texts and tables, from top to bottom."""
+        raise NotImplementedError
+
+    def __repr__(self) -> str:
+        return "\n\n".join(
+            part if isinstance(part, str) else self._as_text(part) for part in self._parts()
+        )
+
+    def _as_text(self, table: pd.DataFrame) -> str:
+        text = table[: self._most_rows].to_string(float_format=_number)
+        n_left = len(table[self._most_rows :]) if self._most_rows else 0
+        return f"{text}\n... and {n_left:,} more rows" if n_left else text
+
+    def _repr_html_(self) -> str:
+        return "".join(
+            f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
+            if isinstance(part, str)
+            else part[: self._most_rows].to_html(float_format=_number)
+            for part in self._parts()
+        )
+
+
+def plain_json(value: Any) -> Any:
+    """Convert a value to what JSON can hold; nan and infinity become None."""
+    if isinstance(value, dict):
+        return {str(name): plain_json(item) for name, item in value.items()}
+    if isinstance(value, np.ndarray | np.generic):
+        return plain_json(value.tolist())
+    if isinstance(value, list | tuple):
+        return [plain_json(item) for item in value]
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
+    return value
+
+
+def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
+    """Convert the predictions of a block to a table.
+
+    ``block`` has columns of shape (n,) by name and, under "proba", probabilities of shape (n, K),
+    whose columns get the names in ``labels``. Under "kept" is a frame of columns that come first.
+    """
+    columns = {name: values.array for name, values in block.get("kept", {}).items()}
+    columns |= {name: np.asarray(block[name]) for name in block if name not in ("kept", "proba")}
+    if "proba" in block:
+        columns |= dict(zip(labels, block["proba"].T, strict=True))
+    return pd.DataFrame(columns)
+
+
+def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
+    """Write tables one below the other to a file, and return the number of rows.
+
+    The path ends in .csv, .parquet or .npy. An existing file is replaced once the new one is
+    complete. A NumPy file has the column "prediction", shape (n,), if there is one, otherwise all
+    columns, shape (n, K).
+
+    DataError says that predictions are text and the suffix is .npy. IngestError says that the
+    suffix is .parquet and pyarrow is not installed.
+    """
+    lengths: list[int] = []
+
+    def count(frame: pd.DataFrame) -> pd.DataFrame:
+        lengths.append(len(frame))
+        return frame
+
+    with written_beside(path) as draft:
+        WRITERS[path.suffix.lower()](draft, map(count, frames))
+    return sum(lengths)
+
+
+def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
+    with path.open("w", encoding="utf-8", newline="") as file:
+        for i, frame in enumerate(frames):
+            frame.to_csv(file, index=False, header=i == 0)
+
+
+def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
+    to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
+    first = next(frames)
+    # pandas cannot parse some of the metadata that it writes for Arrow dtypes, and needs none.
+    named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
+    metadata = to_table(first[named], preserve_index=False).schema.metadata
+    schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)
+    with parquet.ParquetWriter(path, schema) as writer:
+        for frame in chain([first], frames):
+            writer.write_table(to_table(frame, schema=schema, preserve_index=False))
+
+
+def _write_npy(path: Path, frames: Iterator[pd.DataFrame]) -> None:
+    values = np.concatenate([frame.get("prediction", frame).to_numpy() for frame in frames])
+    if values.dtype.kind not in "biuf":
+        raise DataError("predictions that are text cannot go to .npy: use .csv or .parquet")
+    np.save(path, values)
+
+
+WRITERS: dict[str, Callable[[Path, Iterator[pd.DataFrame]], None]] = {
+    ".csv": _write_csv,
+    ".parquet": _write_parquet,
+    ".npy": _write_npy,
+}

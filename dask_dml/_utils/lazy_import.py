@@ -1,0 +1,36 @@
+"""Lazy loading of public packages, whose names are listed in their ``__init__.pyi``.
+
+Workers import only the private modules that they need. Loading every estimator with them would
+take long, and 65 MB in each process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import lazy_loader
+
+# Names in dask-ml that have no counterpart here, and what to use instead.
+_ALTERNATIVES = {
+    "BlockwiseVotingClassifier": "RandomForestClassifier, whose trees learn from all blocks",
+    "BlockwiseVotingRegressor": "RandomForestRegressor, whose trees learn from all blocks",
+    "IncrementalSearchCV": "HyperbandSearchCV",
+    "InverseDecaySearchCV": "HyperbandSearchCV",
+    "SpectralClustering": "KMeans, or scikit-learn's SpectralClustering for a sample of the rows",
+}
+
+
+def attach(
+    package: str, filename: str
+) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
+    """Return a package's ``__getattr__``, ``__dir__`` and ``__all__``, from its stub file."""
+    load, list_names, names = lazy_loader.attach_stub(package, filename)
+
+    def load_or_advise(name: str) -> Any:
+        # `from ... import` would replace the message of an AttributeError.
+        if name in _ALTERNATIVES:
+            raise ModuleNotFoundError(f"{package} has no {name}: use {_ALTERNATIVES[name]}")
+        return load(name)
+
+    return load_or_advise, list_names, names

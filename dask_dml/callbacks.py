@@ -1,0 +1,20 @@
+"""The events of a fit. Each function in an estimator's ``callbacks`` is called with every event."""
+
+from dask_dml._engine.fault_events import FaultEvent
+from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._monitoring.progress_bar import ProgressBar
+
+__all__ = [
+    "Event",
+    "FaultEvent",
+    "FitEnded",
+    "FitStarted",
+    "ProgressBar",
+    "RoundEnded",
+    "RunSpec",
+    "StageStarted",
+]
+
+
+def __dir__() -> list[str]:
+    return __all__

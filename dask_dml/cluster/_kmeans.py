@@ -1,0 +1,229 @@
+"""k-means clustering, with the parameters of scikit-learn's `KMeans`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from dataclasses import field
+from functools import partial
+from numbers import Integral
+from typing import Any, Literal, Self
+
+import numpy as np
+from numpy.typing import NDArray
+from sklearn.base import ClassNamePrefixFeaturesOutMixin, ClusterMixin
+from sklearn.exceptions import ConvergenceWarning
+from sklearn.utils import check_random_state, check_scalar
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._base.estimator import Estimator, RunParameters, ask, train
+from dask_dml._base.set_output import RowTransformer
+from dask_dml._data.dask_collections import as_predictions, check_finite
+from dask_dml._data.inputs import open_rows
+from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.query import MIN_GROUP_ROWS
+from dask_dml._engine.solver import InTurn, Solver
+from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
+from dask_dml._utils.typing import Array
+from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, measure_distances2
+from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
+from dask_dml.errors import DataError, IncompatibleError
+
+
+@with_parameters
+class KMeans(
+    RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransformer, ClusterMixin, Estimator
+):
+    """Groups rows around centres, so that their squared distances to the nearest one are small.
+
+    Rows are read once in each round, and never brought together. Labels and distances of lazy rows
+    are lazy. Sparse rows stay sparse.
+
+    On parties' data no rows are sampled. Initial centres come from repeatedly splitting clusters,
+    and a block withholds its sums for any cluster that has fewer than three of its rows.
+
+    Parameters
+    ----------
+    n_clusters : int
+    init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
+        Initialisation method. The first two both mean k-means||, the scalable form of k-means++,
+        which clusters a sample enriched with distant rows. "random" picks rows from a sample. A
+        callable is called as ``init(sample, n_clusters, random_state)`` and returns the centres.
+    n_init : int or "auto"
+        Number of starts on that sample, the best of which goes on with all rows. "auto" is 1 for
+        "k-means++", as in scikit-learn, and otherwise 10.
+    max_iter : int
+        Most rounds in which centres move.
+    tol : float
+        Centres have converged if their squared moves add up to this times the mean variance of the
+        columns, or less.
+    random_state : int, RandomState or None
+        Seed of the draws; None is 0.
+    algorithm : {"lloyd", "elkan", "full", "auto"}
+        Accepted for compatibility with scikit-learn and dask-ml. Lloyd's algorithm is always used.
+
+    Attributes
+    ----------
+    cluster_centers_ : ndarray of shape (n_clusters, p)
+        float32 for float32 input. Sums are always computed in float64.
+    labels_ : ndarray, dask Series or dask array of shape (n,)
+        Cluster of each row, as `predict` returns it; not kept in a saved model. Lazy labels are
+        not pickled either, since they refer to the training data.
+    inertia_ : float
+        Weighted sum of the squared distances of the rows to their nearest centres.
+
+    References
+    ----------
+    Lloyd 1982, "Least squares quantization in PCM"; Bahmani et al. 2012, "Scalable k-means++".
+
+    Examples
+    --------
+    >>> from dask_dml.cluster import KMeans
+    >>> model = KMeans(2).fit([[0.0], [1.0], [10.0], [11.0]])
+    >>> sorted(model.cluster_centers_.ravel().tolist())
+    [0.5, 10.5]
+    """
+
+    n_clusters: int = field(default=8, kw_only=False)
+    init: Any = "k-means||"
+    n_init: int | str = "auto"
+    max_iter: int = 300
+    tol: NotNegative = 1e-4
+    random_state: Any = None
+    verbose: Any = no_effect(0)
+    copy_x: Any = no_effect(True)
+    algorithm: Literal["lloyd", "elkan", "full", "auto"] = no_effect("lloyd")
+
+    _fitted = ("cluster_centers",)
+    _fitted_numbers = ("inertia", "n_iter", "n_passes")
+
+    def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
+        """Find the centres.
+
+        Parameters
+        ----------
+        X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
+            Rows of shape (n, p).
+        y : None
+            Ignored, for scikit-learn's pipelines.
+        sample_weight : array-like, dask array or Series of shape (n,), optional
+
+        Returns
+        -------
+        self
+
+        Raises
+        ------
+        DataError
+            If there are fewer rows than clusters, or values that are missing or infinite.
+        """
+        rows = open_rows(X)
+        state = train(self, partial(self._make_solver, rows.is_pinned), rows.X, None, sample_weight)
+        last = state if self._has_centers else state.second
+        self.cluster_centers_, self.inertia_ = last.centers.astype(rows.dtype), last.value
+        self.labels_ = self.predict(X)
+        if last.n_filled < self.n_clusters:
+            hidden = f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
+            warnings.warn(
+                f"Number of distinct clusters ({last.n_filled}) found smaller than n_clusters "
+                f"({self.n_clusters}). Possibly due to duplicate points in X"
+                f"{hidden if rows.is_pinned else ''}. Ask for fewer clusters",
+                ConvergenceWarning,
+                stacklevel=2,
+            )
+        return self
+
+    def predict(self, X: Any) -> Any:
+        """Return the number of the nearest centre for each row (n,); lazy for lazy rows."""
+        check_is_fitted(self)
+        find = partial(_find_labels, centers=self.cluster_centers_, names=self._column_names())
+        return as_predictions(self._map_rows(find, X, np.int32))
+
+    def transform(self, X: Any) -> Any:
+        """Return the distance of each row to each centre (n, n_clusters); lazy for lazy rows."""
+        check_is_fitted(self)
+        centers, names = self.cluster_centers_, self._column_names()
+        dtype = np.result_type(open_rows(X).dtype, centers.dtype)
+        measure = partial(_measure_distances, centers=centers, names=names, dtype=dtype)
+        return self._map_rows(measure, X, dtype, len(centers))
+
+    def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
+        """Return the inertia of some rows, times -1."""
+        check_is_fitted(self)
+        return -float(ask(self, Inertia(self.cluster_centers_), X, None, sample_weight))
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.transformer_tags.preserves_dtype = ["float64", "float32"]
+        return tags
+
+    @property
+    def _has_centers(self) -> bool:
+        return not (isinstance(self.init, str) or callable(self.init))
+
+    @property
+    def _n_init(self) -> int:
+        if self._has_centers:
+            return 1
+        if self.n_init == "auto":
+            return 1 if self.init == "k-means++" else 10
+        return int(self.n_init)
+
+    @property
+    def _n_features_out(self) -> int:
+        return len(self.cluster_centers_)
+
+    def _check_arguments(self) -> None:
+        super()._check_arguments()
+        for name in ("n_clusters", "max_iter", "n_init"):
+            value = getattr(self, name)
+            if not (name == "n_init" and value == "auto"):
+                check_scalar(value, f"KMeans({name}=...)", Integral, min_val=1)
+        if isinstance(self.init, str | None):
+            check_choice(self, "init", "k-means||", "k-means++", "random")
+        if self.algorithm == "elkan" and self.n_clusters == 1:
+            warnings.warn(
+                "algorithm='elkan' doesn't make sense for a single cluster: leave algorithm out",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+
+    def _make_solver(self, is_pinned: bool, survey: Survey) -> Solver[Any]:
+        if survey.n_rows < self.n_clusters:
+            raise DataError(
+                f"n_samples={survey.n_rows} should be >= n_clusters={self.n_clusters}: give "
+                "KMeans more rows, or ask for fewer clusters"
+            )
+        least_move2 = self.tol * float(survey.variance.mean())
+        lloyd = PartyLloyd if is_pinned else Lloyd
+        if self._has_centers:
+            if self.n_init not in ("auto", self._n_init):
+                warnings.warn(
+                    "Explicit initial center position passed: performing only one init in KMeans "
+                    f"instead of n_init={self.n_init}. Leave n_init out",
+                    RuntimeWarning,
+                    stacklevel=4,
+                )
+            centers = check_centers(self.init, self.n_clusters, len(survey.mean))
+            return lloyd(centers, self.max_iter, least_move2)
+        if is_pinned and callable(self.init):
+            raise IncompatibleError(
+                "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
+                "owners: leave init out, or give the initial centers as an array"
+            )
+        seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
+        starts = Starts(self.init, self.n_clusters, self._n_init, self.max_iter, seed)
+        seeding = Splitting(starts, survey) if is_pinned else Seeding(starts, survey)
+        return InTurn(seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, least_move2))
+
+
+def _find_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
+    nearest = Nearest(X, centers)
+    check_finite(nearest.distance2[:, None], X, names)
+    return nearest.labels
+
+
+def _measure_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:
+    distance2 = measure_distances2(X, centers)
+    check_finite(distance2, X, names)
+    return np.asarray(np.sqrt(distance2), dtype)

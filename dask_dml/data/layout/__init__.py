@@ -1,1 +1,0 @@
-"""Grids of blocks: their arithmetic, and advice on them."""

@@ -1,0 +1,16 @@
+from ._search import GridSearchCV as GridSearchCV
+from ._search import HalvingRandomSearchCV as HalvingRandomSearchCV
+from ._search import HyperbandSearchCV as HyperbandSearchCV
+from ._search import RandomizedSearchCV as RandomizedSearchCV
+from ._search import SuccessiveHalvingSearchCV as SuccessiveHalvingSearchCV
+from ._search import cross_val_predict as cross_val_predict
+from ._search import cross_val_score as cross_val_score
+from ._search import cross_validate as cross_validate
+from ._split import compute_n_splits as compute_n_splits
+from ._split import train_test_split as train_test_split
+from ._splitters import GroupKFold as GroupKFold
+from ._splitters import KFold as KFold
+from ._splitters import ShuffleSplit as ShuffleSplit
+from ._splitters import StratifiedKFold as StratifiedKFold
+from ._splitters import TimeSeriesSplit as TimeSeriesSplit
+from ._splitters import check_cv as check_cv

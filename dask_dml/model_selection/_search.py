@@ -1,0 +1,427 @@
+"""scikit-learn's searches and cross-validation, whose fits read lazy rows once."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from copy import copy
+from dataclasses import field
+from functools import wraps
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+import scipy.sparse
+import sklearn.model_selection
+from dask.delayed import Delayed
+from joblib import parallel_config
+from sklearn.experimental import enable_halving_search_cv  # noqa: F401
+from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
+from sklearn.model_selection._search import BaseSearchCV
+from sklearn.model_selection._validation import _enforce_prediction_order
+from sklearn.utils import _safe_indexing, check_random_state
+from sklearn.utils.metaestimators import available_if
+from sklearn.utils.validation import _num_samples
+
+from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml._data.dask_collections import compute_columns
+from dask_dml._data.inputs import open_rows
+from dask_dml._data.parse_warnings import warned_once
+from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._matrix.operations import stack_rows
+from dask_dml._utils.param_validation import (
+    AboveOne,
+    Count,
+    check_parameters,
+    no_effect,
+    with_parameters,
+    wrong_argument,
+)
+from dask_dml.errors import IncompatibleError
+from dask_dml.metrics._scorer import adapt_to_lazy_data
+from dask_dml.model_selection._cache import Results, keep_rows
+from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
+from dask_dml.wrappers import ParallelPostFit
+
+# Hyperband's first models learn from at least this many rows.
+_LEAST_ROWS = 100
+_NO_PARTITION = (
+    "cross_val_predict only works for partitions: cross_val_predict(cv=...) must have each row in "
+    "one test set"
+)
+# Parameters of searches whose values may include estimators.
+_GRIDS = ("param_grid", "param_distributions", "parameters")
+
+
+@contextmanager
+def _open_data(
+    estimator: Any, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
+) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
+    """Read X, y and metadata once, and yield them in the form that all candidates take."""
+    X, y, *metadata = (
+        v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
+    )
+    params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+    stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
+    with ExitStack() as stack:
+        stack.enter_context(warned_once())
+        if stays_lazy:
+            X, y, *metadata = stack.enter_context(keep_rows(X, y, *metadata))
+            params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+        if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+            X, y = rows.dataset, rows.dataset.y if y is None else y
+            params = route_weights(estimator, X.sample_weight, params)
+        if not stays_lazy:
+            X, y, *metadata = to_memory(X, y, *params.values())
+            params = dict(zip(params, metadata, strict=True))
+        yield X, y, params
+
+
+def _of_best_estimator(name: str) -> Any:
+    """Make a method that also applies an estimator of another package to lazy data."""
+    inherited = getattr(BaseSearchCV, name)
+
+    @wraps(inherited)
+    def method(self: _Search, X: Any) -> Any:
+        best = getattr(self, "best_estimator_", None)
+        if takes_lazy_data(best) or not open_rows(X).is_lazy:
+            return inherited(self, X)
+        return getattr(ParallelPostFit(best), name)(X)
+
+    def is_available(self: _Search) -> bool:
+        try:
+            return bool(getattr(super(_Search, self), name))
+        except AttributeError as error:  # its cause says why, such as refit=False
+            raise error.__cause__ or error from None
+
+    return available_if(is_available)(method)
+
+
+class _Search:
+    """Fits of a search that read lazy rows once, and go on where an earlier process died."""
+
+    checkpoint: Checkpoint | str | Path | None
+    pre_dispatch: Any = "all"  # a parameter of some searches
+    _checked_cv_orig: Any
+    estimator: Any
+    scorer_: Any
+
+    predict = _of_best_estimator("predict")
+    predict_proba = _of_best_estimator("predict_proba")
+    predict_log_proba = _of_best_estimator("predict_log_proba")
+    decision_function = _of_best_estimator("decision_function")
+    transform = _of_best_estimator("transform")
+
+    def fit(self, X: Any, y: Any = None, **params: Any) -> Self:
+        """Fit and score all candidates, and then fit the best one to all rows.
+
+        Rows and targets may be anything that the estimators of this package take. `params` are
+        further arguments of the estimator's `fit`, and ``groups``.
+        """
+        grids = [getattr(self, name, None) for name in _GRIDS]
+        with _open_data(self.estimator, X, y, params, grids) as data:
+            self._search(*data)
+        return self
+
+    def score(self, X: Any, y: Any = None, **params: Any) -> Any:
+        """Score the best estimator by `scoring`; `params` are metadata for the scorer."""
+        rows, search = open_rows(X), copy(self)
+        if rows.is_lazy and hasattr(self, "best_estimator_"):
+            if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+                X, y = rows.dataset, rows.dataset.y if y is None else y
+            if not takes_lazy_data(self.best_estimator_):
+                X, y, *metadata = to_memory(X, y, *params.values())
+                params = dict(zip(params, metadata, strict=True))
+            elif isinstance(self.scorer_, dict):
+                search.scorer_ = {n: adapt_to_lazy_data(each) for n, each in self.scorer_.items()}
+            else:
+                search.scorer_ = adapt_to_lazy_data(self.scorer_)
+        return BaseSearchCV.score(search, X, y, **params)
+
+    def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
+        kept = None
+        if self.checkpoint is not None:
+            if getattr(self, "random_state", 0) is None:
+                raise IncompatibleError(
+                    f"{type(self).__name__}(checkpoint=..., random_state=None) would draw other "
+                    "candidates when it goes on: give random_state an integer"
+                )
+            kept = Results(self.checkpoint, X, y, *params.values())
+        backend = SharedPasses(kept)
+        config = parallel_config(backend=backend)
+        backend.__dict__["terminate"] = config.unregister  # the last fit is no part of the search
+        try:
+            with config:
+                super().fit(X, y, **params)  # type: ignore[misc]
+        except ValueError:
+            # scikit-learn's error would hide the advice of our estimators in a long text.
+            if backend.failed is not None and takes_lazy_data(self.estimator):
+                backend.failed.raise_error()
+            raise
+
+
+@with_parameters
+class _SearchParameters:
+    """Parameters of all searches.
+
+    Parameters
+    ----------
+    checkpoint : Checkpoint, path, URL or None
+        Where to keep the results of finished fits. If the search is interrupted, the same call goes
+        on after them.
+    """
+
+    estimator: Any = field(kw_only=False)
+    scoring: Any = None
+    n_jobs: int | None = None
+    refit: Any = True
+    cv: Any = None
+    verbose: int = 0
+    error_score: Any = np.nan
+    return_train_score: bool = False
+    checkpoint: Checkpoint | str | Path | None = None
+
+
+@with_parameters
+class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearchCV):
+    """Search for the best parameters, like scikit-learn's class of this name.
+
+    Lazy rows are read once and kept for all fits, by the workers of the current cluster or else by
+    this process. Rows that would fill more than a quarter of the memory go to temporary files.
+
+    `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet` of this package, alone or as the last
+    step of a pipeline, are fitted together if candidates differ in ``C``, ``alpha`` or
+    ``l1_ratio``: all candidates and folds advance in the same passes over the rows. Their scores
+    are those of separate fits up to `tol`. With `return_train_score` they are fitted one by one.
+
+    Transformers of a pipeline learn from the training rows of each fold. Scalers, imputers,
+    vectorizers and encoders other than `TargetEncoder` do so once for all candidates that differ in
+    the last step only. With other steps, subclasses or custom scorers, each candidate is fitted
+    separately.
+
+    If a candidate has an estimator of another package, lazy data is loaded into this process as
+    pandas, NumPy or SciPy objects. To keep the steps before it lazy, wrap it in
+    `dask_dml.wrappers.ParallelPostFit` or `Incremental`. Custom scorers get their test set in
+    memory.
+
+    ``with joblib.parallel_config("dask_dml")`` makes scikit-learn's own searches run like this.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> from dask_dml.model_selection import GridSearchCV
+    >>> x = np.arange(40.0)[:, None]
+    >>> grid = {"C": [1e-6, 1.0]}
+    >>> search = GridSearchCV(LogisticRegression(), grid, scoring="neg_log_loss")
+    >>> search.fit(x, x[:, 0] % 20 > 10).best_params_
+    {'C': 1.0}
+    """
+
+    param_grid: Any = field(kw_only=False)
+    pre_dispatch: Any = "2*n_jobs"
+
+
+@with_parameters
+class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.RandomizedSearchCV):
+    """Search some parameters at random, like scikit-learn's class of this name.
+
+    See `GridSearchCV` for how rows are read.
+    """
+
+    param_distributions: Any = field(kw_only=False)
+    n_iter: int = 10
+    pre_dispatch: Any = "2*n_jobs"
+    random_state: Any = None
+
+
+@with_parameters
+class HalvingRandomSearchCV(
+    _SearchParameters, _Search, sklearn.model_selection.HalvingRandomSearchCV
+):
+    """Search with few rows first and all rows at last, like scikit-learn's class of this name.
+
+    See `GridSearchCV` for how rows are read.
+    """
+
+    param_distributions: Any = field(kw_only=False)
+    n_candidates: Any = "exhaust"
+    factor: float = 3
+    resource: str = "n_samples"
+    max_resources: Any = "auto"
+    min_resources: Any = "smallest"
+    aggressive_elimination: bool = False
+    cv: Any = 5
+    return_train_score: bool = True
+    random_state: Any = None
+
+    def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
+        """Search for the best parameters. ``classes`` are those of y, and need not be given."""
+        return super().fit(X, y, **params)
+
+
+SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # its name in dask-ml
+
+
+@with_parameters
+class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
+    """Search at random by Hyperband, which gives the better candidates more rows.
+
+    Successive halving has to choose between many candidates that begin with few rows, and few
+    candidates that begin with many. Hyperband tries several such choices, its brackets. The best
+    candidate has learnt from all training rows. `GridSearchCV` says how rows are read.
+
+    Parameters
+    ----------
+    parameters : dict or list of dicts
+        Lists of values, or distributions, as in `RandomizedSearchCV`.
+    max_iter : int
+        The last models learn from this many times as many rows as the first ones.
+    aggressiveness : float
+        One in this many candidates goes on, with this many times as many rows.
+    test_size : float
+        Share of the rows to score on, if `cv` is None.
+    patience, tol
+        As in dask-ml; without effect.
+
+    References
+    ----------
+    Li, Jamieson, DeSalvo, Rostamizadeh & Talwalkar 2018, "Hyperband: a novel bandit-based approach
+    to hyperparameter optimization".
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> from dask_dml.model_selection import HyperbandSearchCV
+    >>> from scipy.stats import loguniform
+    >>> X = da.random.default_rng(0).normal(size=(1_000, 3), chunks=(100, 3))
+    >>> search = HyperbandSearchCV(
+    ...     LogisticRegression(), {"C": loguniform(1e-6, 1.0)}, max_iter=9, random_state=0
+    ... )
+    >>> bool(search.fit(X, X[:, 0] > 0).best_score_ > 0.9)
+    True
+    """
+
+    parameters: Any = field(kw_only=False)
+    max_iter: Count = field(default=81, kw_only=False)
+    aggressiveness: AboveOne = field(default=3, kw_only=False)
+    test_size: float = 0.2
+    random_state: Any = None
+    patience: Any = no_effect(False)
+    tol: Any = no_effect(1e-3)
+
+    def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
+        """Search for the best parameters. ``classes`` are those of y, and need not be given."""
+        check_parameters(self)
+        has_several = isinstance(self.scoring, list | tuple | set | dict)
+        if has_several and not isinstance(self.refit, str):
+            raise wrong_argument(self, "refit", "the metric of scoring=... that ranks candidates")
+        return super().fit(X, y, **params)
+
+    def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
+        """Divide the rows once, so that all models are scored on the same ones."""
+        cv = self._checked_cv_orig
+        if self.cv is None:
+            cv = ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
+        self._checked_cv_orig = check_cv([*cv.split(X, y, **split_params)])
+
+    def _run_search(self, evaluate_candidates: Callable[..., dict[str, Any]]) -> None:
+        random, factor = check_random_state(self.random_state), self.aggressiveness
+        splits = [(random.permutation(a), b) for a, b in self._checked_cv_orig.split()]
+        n_rows = min(len(train) for train, _ in splits)
+        n_steps = math.floor(math.log(self.max_iter, factor) + 1e-9)
+        metric = self.refit if isinstance(self.refit, str) else "score"
+        for bracket in range(n_steps, -1, -1):
+            n_drawn = math.ceil((n_steps + 1) / (bracket + 1) * factor**bracket)
+            candidates = [*ParameterSampler(self.parameters, n_drawn, random_state=random)]
+            for step in range(n_steps - bracket, n_steps + 1):
+                size = max(round(n_rows * factor ** (step - n_steps)), min(n_rows, _LEAST_ROWS))
+                cv = check_cv([(np.sort(train[:size]), test) for train, test in splits])
+                known = {"iter": step, "n_resources": size, "bracket": bracket}
+                more = {name: [value] * len(candidates) for name, value in known.items()}
+                found = evaluate_candidates(candidates, cv, more)
+                order = np.argsort(-found[f"mean_test_{metric}"][-len(candidates) :], kind="stable")
+                candidates = [candidates[k] for k in order[: math.ceil(len(candidates) / factor)]]
+
+    @staticmethod
+    def _select_best_index(refit: Any, refit_metric: str, results: dict[str, Any]) -> int:
+        if callable(refit):
+            return int(BaseSearchCV._select_best_index(refit, refit_metric, results))
+        last = np.flatnonzero(np.equal(results["iter"], max(results["iter"])))
+        return int(last[results[f"rank_test_{refit_metric}"][last].argmin()])
+
+
+def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
+    """Evaluate metrics by cross-validation, like scikit-learn's function of this name.
+
+    See `GridSearchCV` for how rows are read.
+    """
+    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_validate(**given)
+
+
+def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
+    """Score an estimator by cross-validation, like scikit-learn's function of this name.
+
+    See `GridSearchCV` for how rows are read.
+    """
+    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_val_score(**given)
+
+
+def cross_val_predict(
+    estimator: Any, X: Any, y: Any = None, *, method: str = "predict", **options: Any
+) -> Any:
+    """Predict each row by a model that has not seen it, like scikit-learn's function of this name.
+
+    Lazy rows are read once; see `GridSearchCV`. Their predictions are computed.
+    """
+    with _open_arguments(estimator, X, y, options) as given:
+        if open_rows(given["X"]).is_lazy:
+            return _predict_lazy_folds(method=method, **given)
+        try:
+            return sklearn.model_selection.cross_val_predict(method=method, **given)
+        except ValueError as error:
+            if "only works for partitions" in str(error):
+                raise ValueError(_NO_PARTITION) from None
+            raise
+
+
+@contextmanager
+def _open_arguments(
+    estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
+) -> Iterator[dict[str, Any]]:
+    """Do what `_open_data` does for the arguments of a cross-validation function."""
+    # The groups go under the empty key, which cannot collide with a metadata name.
+    metadata = {**(options.get("params") or {}), "": options.get("groups")}
+    with _open_data(estimator, X, y, metadata) as (features, target, params):
+        data = {"X": features, "y": target, "groups": params.pop(""), "params": params}
+        yield {**options, "estimator": estimator, **data}
+
+
+def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: Any) -> Any:
+    settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
+    with parallel_config(require="sharedmem"):
+        fits = sklearn.model_selection.cross_validate(
+            estimator, X, y, scoring=_skip_scoring, **settings, **options
+        )
+    tests = [*map(as_indices, fits["indices"]["test"])]
+    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(X))):
+        raise ValueError(_NO_PARTITION)
+    is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
+    classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
+    parts = []
+    for fitted, test in zip(fits["estimator"], tests, strict=True):
+        (part,) = to_memory(getattr(fitted, method)(_safe_indexing(X, test)))
+        part = part if scipy.sparse.issparse(part) else np.asarray(part)
+        if classes is not None:  # a training fold may lack some classes
+            columns = np.searchsorted(classes, fitted.classes_)
+            part = _enforce_prediction_order(columns, part, len(classes), method)
+        parts.append(part)
+    return stack_rows(parts)[np.argsort(np.concatenate(tests))]
+
+
+def _skip_scoring(*_: Any) -> float:
+    return 0.0

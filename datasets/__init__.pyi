@@ -1,0 +1,10 @@
+from . import digits as digits
+from . import flights as flights
+from . import movielens_100k as movielens_100k
+from . import orders as orders
+from . import synthetic as synthetic
+from ._samples import make_blobs as make_blobs
+from ._samples import make_classification as make_classification
+from ._samples import make_classification_df as make_classification_df
+from ._samples import make_counts as make_counts
+from ._samples import make_regression as make_regression

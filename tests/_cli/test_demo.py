@@ -1,0 +1,86 @@
+"""The demo does what it says, on the first days of the year."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pandas as pd
+import pytest
+from click.testing import CliRunner
+
+import dask_dml as dml
+from dask_dml._cli import demo, main
+from dask_dml.errors import StoreExistsError
+
+FILES = {"train.parquet", "test.parquet", "report.json", "model.zarr", "flights.png"}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("demo") / "out"
+
+
+@pytest.fixture(scope="module")
+def lines():
+    return []
+
+
+@pytest.fixture(scope="module")
+def result(folder, lines):
+    return demo.run(folder, 20, lines.append)  # few enough to be fitted in one process
+
+
+def test_a_worker_was_killed_in_mid_fit(result, lines):
+    assert any("killing tcp://" in line for line in lines)
+    assert len(result["killed"]) == 1
+
+
+def test_the_coefficients_are_those_of_the_undisturbed_fit(result):
+    assert result["same_bits"] is True
+
+
+def test_the_optimum_is_that_of_scikit_learn(result):
+    assert result["gap"] < 1e-8
+    assert result["unlike_sklearn"] < 1e-4
+
+
+def test_the_model_is_good_on_held_out_days(result):
+    assert result["held_out"]["roc_auc"] > 0.8
+
+
+def test_it_writes_datasets_model_and_plot(result, folder):
+    assert {path.name for path in folder.iterdir()} == FILES
+    assert {path.rsplit("/", 1)[-1] for path in result["files"]} == FILES
+    assert (folder / "flights.png").read_bytes().startswith(b"\x89PNG")
+    test = pd.read_parquet(folder / "test.parquet")
+    model = dml.load_model(folder / "model.zarr")
+    accuracy = result["held_out"]["accuracy"]
+    assert model.score(test, test["late"]) == pytest.approx(accuracy, abs=1e-4)
+
+
+def test_only_what_a_demo_left_is_replaced(tmp_path):
+    (tmp_path / "train.parquet").write_text("mine")
+    with pytest.raises(StoreExistsError):
+        demo.run(tmp_path, 5, lambda line: None)
+    assert (tmp_path / "train.parquet").read_text() == "mine"
+
+
+def test_the_command(result, monkeypatch):
+    monkeypatch.setattr(
+        demo, "run", lambda directory, days, say: say(f"{directory} {days}") or result
+    )
+    done = CliRunner().invoke(main, ["demo", "--days", "14"])
+    assert (done.exit_code, done.stderr) == (0, "demo-output 14\n")
+    assert "same bits" in done.stdout
+    done = CliRunner().invoke(main, ["demo", "--json"])
+    assert json.loads(done.stdout)["same_bits"]
+    assert CliRunner().invoke(main, ["demo", "--days", "3"]).exit_code == 2
+
+
+def test_matplotlib_that_is_missing_is_named_first(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    done = CliRunner().invoke(main, ["demo", "--directory", str(tmp_path / "out")])
+    assert done.exit_code == 1
+    assert done.stderr == "Error: plots need matplotlib: pip install 'dask-dml[plots]'\n"
+    assert not (tmp_path / "out").exists()

@@ -1,0 +1,80 @@
+"""`dask dml doctor` finds what keeps fits from running well, and says what to do."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from distributed import LocalCluster
+
+import dask_dml as dml
+from dask_dml._cli import cluster_commands as commands
+from dask_dml._cli import main
+
+SUBJECTS = ["versions", "plugins", "ports", "clocks", "memory", "reading", "blocks"]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    options = {"threads_per_worker": 1, "memory_limit": "1GB", "dashboard_address": ":0"}
+    with LocalCluster(n_workers=2, **options) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def store(tmp_path):
+    path = tmp_path / "rows.zarr"
+    X = np.random.default_rng(0).normal(size=(500_000, 10))
+    dml.write_dataset(path, X, X[:, 0])
+    return str(path)
+
+
+def examine(*arguments):
+    done = CliRunner().invoke(main, ["doctor", *arguments, "--json"])
+    return done.exit_code, {each["subject"]: each for each in json.loads(done.stdout)["findings"]}
+
+
+def test_a_good_cluster_and_dataset_have_no_problem(cluster, store):
+    status, findings = examine(store, "--scheduler", cluster.scheduler_address)
+    assert list(findings) == SUBJECTS
+    assert (status, [each["remedy"] for each in findings.values()]) == (0, [""] * len(SUBJECTS))
+
+
+def test_without_a_cluster_this_process_is_checked(store):
+    status, findings = examine(store)
+    assert (status, list(findings)) == (0, ["versions", "reading", "blocks"])
+
+
+def test_problems_come_with_remedies(cluster, store, monkeypatch):
+    on_all = commands._on_all
+
+    def on_unlike_machines(client, function, *arguments):
+        found = on_all(client, function, *arguments)
+        if function is time.time:
+            return {worker: at + 5.0 for worker, at in found.items()}
+        return found
+
+    monkeypatch.setattr(commands, "_on_all", on_unlike_machines)
+    monkeypatch.setattr(commands, "_SLOW_READING", np.inf)
+    done = CliRunner().invoke(main, ["doctor", store, "--scheduler", cluster.scheduler_address])
+    assert done.exit_code == 1
+    assert done.stdout.count("problem") == 2
+    assert "5.0 s off" in done.stdout
+    assert "time service" in done.stdout
+    assert "near the workers" in done.stdout
+
+
+def test_workers_without_a_limit_or_a_way_to_each_other_are_named():
+    options = {"threads_per_worker": 1, "memory_limit": 0, "dashboard_address": ":0"}
+    with LocalCluster(n_workers=2, **options) as cluster:
+        _, findings = examine("--scheduler", cluster.scheduler_address)
+    assert "--memory-limit" in findings["memory"]["remedy"]
+
+
+def test_a_scheduler_that_needs_certificates_is_an_error_of_one_line():
+    done = CliRunner().invoke(main, ["doctor", "--scheduler", "tls://127.0.0.1:9"])
+    assert done.exit_code == 1
+    assert "Error: tls://127.0.0.1:9 needs certificates" in done.stderr

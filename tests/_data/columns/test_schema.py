@@ -1,0 +1,229 @@
+"""New rows are read by the training schema, and mismatches get one warning or an error."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import dask
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.pipeline import make_pipeline
+
+import dask_dml as dml
+from dask_dml._base.persistence import Saved, saved_form
+from dask_dml.compose import make_column_transformer
+from dask_dml.errors import DataError
+from dask_dml.inspection._test_pass import try_model
+from dask_dml.linear_model import Ridge
+from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
+
+N = 60
+
+
+def features(vectorizer, X):
+    return np.asarray(vectorizer.transform(X), float)
+
+
+def german(table, path):
+    """Write distances with points between thousands, and dates with the day first."""
+    km, day = table["km"].map("{:_}".format).str.replace("_", "."), table["day"].dt.strftime
+    table.assign(km=km, day=day("%d/%m/%Y")).to_csv(path, sep=";", decimal=",", index=False)
+    return path
+
+
+@pytest.fixture
+def trips():
+    days = pd.date_range("2024-01-01", periods=N, freq="5D")
+    return pd.DataFrame({"km": np.arange(N) * 33_331 + 950, "day": days, "load": np.arange(N) / 8})
+
+
+@pytest.fixture
+def tonight():
+    days = pd.to_datetime(["2024-04-03", "2024-02-05"])
+    return pd.DataFrame({"km": [250_000, 950], "day": days, "load": [1.5, 2.0]})
+
+
+@pytest.mark.parametrize("way", ["file", "lazy", "computed", "merged", "parquet"])
+def test_marks_and_date_formats_are_those_of_the_training_files(tmp_path, trips, tonight, way):
+    X = german(trips, tmp_path / "past.csv")
+    X = X if way == "file" else dml.read_frame(X)
+    if way == "computed":
+        X = X[X["load"] >= 0].compute()
+    elif way == "merged":
+        X = X.merge(trips[["load"]], on="load")
+    elif way == "parquet":
+        X.to_parquet(tmp_path / "past", write_index=False)
+        X = tmp_path / "past"
+    dml.save(TableVectorizer().fit(X), tmp_path / "model")
+    fitted, path = dml.load_model(tmp_path / "model"), german(tonight, tmp_path / "new.csv")
+    expected = features(fitted, tonight)
+    text = pd.read_csv(path, sep=";", dtype=str)
+    for batch in (path, text, text.to_dict("records")):
+        np.testing.assert_array_equal(features(fitted, batch), expected)
+    np.testing.assert_array_equal(features(fitted, text.iloc[0].to_dict()), expected[:1])
+
+
+def test_a_file_that_shows_another_decimal_mark_is_read_with_it(tmp_path, trips, tonight):
+    fitted = TableVectorizer().fit(german(trips, tmp_path / "past.csv"))
+    tonight["load"] = [1.125, 2.5]
+    tonight.to_csv(tmp_path / "new.csv")
+    np.testing.assert_array_equal(features(fitted, tmp_path / "new.csv"), features(fitted, tonight))
+
+
+def test_integers_beside_decimal_commas_may_get_points_between_thousands(tmp_path, trips, tonight):
+    fitted = TableVectorizer().fit(german(trips.assign(km=range(N)), tmp_path / "past.csv"))
+    path = german(tonight, tmp_path / "new.csv")
+    np.testing.assert_array_equal(features(fitted, path), features(fitted, tonight))
+
+
+@pytest.mark.filterwarnings("ignore:.*some columns stay text")
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_a_wrong_guess_of_read_frame_is_named_and_if_possible_undone(
+    tmp_path, trips, tonight, is_lazy
+):
+    fitted = TableVectorizer().fit(german(trips, tmp_path / "past.csv"))
+    for n_rows, message in ((2, "decimal comma; give"), (1, "multiplies the values by 1000")):
+        frame = dml.read_frame(german(tonight[:n_rows], tmp_path / f"{n_rows}.csv"))
+        with pytest.warns(UserWarning, match=f"'km': read with a decimal point.*{message}"):
+            result = features(fitted, frame if is_lazy else frame.compute())
+    np.testing.assert_array_equal(result, features(fitted, tonight[:1]))
+
+
+def test_a_wrong_guess_in_training_is_named_when_a_later_file_shows_it(tmp_path, trips):
+    fitted = TableVectorizer().fit(german(trips[:20], tmp_path / "past.csv"))
+    with pytest.warns(UserWarning, match="'km'.*which was a guess"):
+        features(fitted, german(trips, tmp_path / "new.csv"))
+
+
+@pytest.mark.parametrize("for_trees", [False, True])
+def test_durations_are_read_in_any_notation(tmp_path, for_trees):
+    table = pd.DataFrame({"wait": pd.to_timedelta(np.arange(N) * 45 - 45, "min")})
+    table.to_csv(tmp_path / "a.csv", index=False)
+    for X in (table, tmp_path / "a.csv"):
+        fitted = TableVectorizer(for_trees=for_trees).fit(X)
+        expected = features(fitted, table)
+        assert len(np.unique(expected)) == N
+        for batch in (tmp_path / "a.csv", table.map(pd.Timedelta.isoformat)[1:]):
+            np.testing.assert_array_equal(features(fitted, batch)[-50:], expected[-50:])
+    for wait in ("1:30:00", "1h 30min", "PT1H30M", np.timedelta64(90, "m"), dt.timedelta(0, 5400)):
+        np.testing.assert_array_equal(features(fitted, {"wait": wait}), expected[3:4])
+    for wait in (90, "90"):
+        with pytest.warns(UserWarning, match="'wait': numbers count as seconds"):
+            fitted.transform({"wait": wait})
+    with pytest.warns(UserWarning, match="'wait': durations count as seconds"):
+        TableVectorizer().fit(pd.DataFrame({"wait": np.arange(N) / 2})).transform(table)
+
+
+@pytest.fixture
+def calls():
+    return pd.DataFrame({"at": pd.date_range("2024-03-29", periods=N, freq="2h", tz="Europe/Rome")})
+
+
+def test_times_with_offsets_are_those_of_the_training_zone(tmp_path, calls):
+    calls.to_csv(path := tmp_path / "a.csv", index=False)
+    for X in (calls, path, calls.astype(str), calls.astype(object)):
+        fitted = TableVectorizer().fit(X)
+        for batch in (
+            path,
+            dml.read_frame(path),
+            dml.read_frame(path).compute(),
+            calls.astype(str),
+        ):
+            np.testing.assert_array_equal(features(fitted, batch), features(fitted, calls))
+
+
+def test_a_warning_says_if_only_one_of_training_and_batch_has_offsets(tmp_path, calls):
+    calls.to_csv(path := tmp_path / "a.csv", index=False)
+    local = calls.assign(at=calls["at"].dt.tz_localize(None))
+    fitted = TableVectorizer().fit(local)
+    for batch in (calls, calls.astype(str), path, {"at": "2024-04-01T08:30:00+02:00"}):
+        with pytest.warns(UserWarning, match="'at': times with a time zone"):
+            features(fitted, batch)
+    with pytest.warns(UserWarning, match="'at': times without an offset"):
+        TableVectorizer().fit(path).transform(local.astype(str))
+
+
+@pytest.fixture
+def plans():
+    rows = np.arange(N)
+    days = pd.date_range("2024-01-01", periods=N)
+    return pd.DataFrame({"plan": np.where(rows % 2, "basic", "plus"), "age": rows / 2, "day": days})
+
+
+@pytest.mark.parametrize("for_trees", [False, True])
+@pytest.mark.parametrize("n_partitions", [0, 7])
+def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees, n_partitions):
+    fitted = TableVectorizer(for_trees=for_trees).fit(plans)
+    batch = plans.assign(plan=plans["plan"].str.upper(), age=np.nan, day="?")
+    batch = dd.from_pandas(batch, n_partitions) if n_partitions else batch
+    with pytest.warns(
+        UserWarning, match="'plan': only unseen categories, such as 'PLUS'"
+    ) as caught:
+        dask.compute(fitted.transform(batch))
+    (warning,) = caught
+    assert "'age': empty in all 60 rows" in str(warning.message)
+    assert "'day': empty in all 60 rows" in str(warning.message)
+    with pytest.raises(DataError, match=r"(?s)on_mismatch='warn'.*'plan'.*'age'.*'day'"):
+        fitted.set_params(on_mismatch="raise").transform(batch)
+
+
+@pytest.mark.parametrize("on_mismatch", ["warn", "raise"])
+def test_what_is_normal_is_no_mismatch(plans, on_mismatch):
+    fitted = TableVectorizer(on_mismatch=on_mismatch).fit(plans)
+    odd = plans.assign(plan="new", age=np.nan)
+    features(fitted, odd.iloc[0].to_dict())
+    features(fitted, odd[:4])
+    features(fitted, odd[:0])
+    features(fitted, dd.from_pandas(pd.concat([odd, plans[:1]], ignore_index=True), 4))
+    sparse = plans.assign(age=plans["age"].where(plans.index < 6))
+    features(fitted.fit(sparse), sparse[10:40])
+
+
+def test_unreadable_values_are_an_error_unless_training_had_some(plans):
+    batch = plans.astype({"age": str})
+    batch.loc[3, "age"] = "unknown"
+    with pytest.raises(DataError, match="'age': 'unknown' cannot be read"):
+        TableVectorizer(on_mismatch="raise").fit(plans).transform(batch)
+    with pytest.warns(UserWarning, match="'age': 'unknown' cannot be read"):
+        TableVectorizer(on_mismatch="raise").fit(batch).transform(batch)
+
+
+def test_the_schema_is_saved_and_models_without_one_still_load(tmp_path, plans):
+    fitted = TableVectorizer(on_mismatch="raise").fit(plans)
+    dml.save(fitted, tmp_path / "new")
+    with pytest.raises(DataError, match="'age': empty"):
+        dml.load_model(tmp_path / "new").transform(plans.assign(age=None))
+    arrays, attributes = saved_form(fitted)
+    del attributes["schema"], attributes["decimals"], attributes["parameters"]["on_mismatch"]
+    dml.save(Saved(arrays, attributes), tmp_path / "old")
+    np.testing.assert_array_equal(
+        features(dml.load_model(tmp_path / "old"), plans), features(fitted, plans)
+    )
+
+
+def test_other_transformers_read_files_by_their_training_schema_too(tmp_path, trips, tonight):
+    trips["zip"], tonight["zip"] = ["01067", "10115"] * (N // 2), "10115"
+    branches = (StandardScaler(), ["km"]), (OneHotEncoder(), ["zip"]), (TableVectorizer(), ["day"])
+    fitted = make_column_transformer(*branches).fit(german(trips, tmp_path / "past.csv"))
+    dml.save(fitted, tmp_path / "model")
+    result = features(dml.load_model(tmp_path / "model"), german(tonight, tmp_path / "new.csv"))
+    np.testing.assert_allclose(result, features(fitted, tonight))
+
+
+def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(tmp_path, plans):
+    model = make_pipeline(TableVectorizer(on_mismatch="raise"), Ridge()).fit(plans, plans["age"])
+    plans.assign(y=plans["age"]).to_csv(tmp_path / "0.csv")
+    plans.assign(y=plans["age"], plan=None).to_csv(tmp_path / "1.csv")
+    assert len(try_model(model, tmp_path, "y").scored.y) == 2 * N
+
+
+def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(plans[["plan"]], plans["age"])
+    dd.from_pandas(plans.assign(plan="new"), 6).to_parquet(tmp_path)
+    frame = dd.read_parquet(tmp_path)
+    predictions = model.predict(frame)
+    assert predictions.optimize().npartitions < frame.npartitions
+    with pytest.warns(UserWarning, match="'plan': only unseen categories.* in 60 rows"):
+        predictions.compute()

@@ -1,0 +1,94 @@
+"""Settled frames have the same partitions, whatever is computed of them."""
+
+from __future__ import annotations
+
+import dask
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+from dask.dataframe.io.parquet.arrow import ArrowDatasetEngine
+
+from dask_dml._data.partitions import settle
+from dask_dml.linear_model import Ridge
+from dask_dml.model_selection import train_test_split
+from dask_dml.preprocessing import TableVectorizer
+
+
+@pytest.fixture
+def folder(tmp_path):
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(400, 9)), columns=list("abcdefghy"))
+    table = table.assign(number=range(400), part=np.arange(400) // 50, key=np.arange(400) % 7)
+    table.to_parquet(tmp_path, partition_cols=["part"], index=False)
+    return str(tmp_path)
+
+
+def list_partitions(column):
+    return sorted(part.tolist() for part in dask.compute(*column.to_delayed()))
+
+
+@pytest.mark.parametrize("options", [{}, {"filesystem": "arrow"}])
+def test_the_selection_of_columns_does_not_change_the_partitions(folder, options):
+    frame = dd.read_parquet(folder, **options)
+    assert frame["number"].optimize().npartitions < 8  # Dask fuses the reads
+    (settled,) = settle(frame)
+    assert list_partitions(settled["number"]) == np.arange(400).reshape(8, 50).tolist()
+    assert dask.config.get("optimization.tune.active", True)
+
+
+def test_a_filter_still_skips_files(folder):
+    frame = dd.read_parquet(folder, filesystem="arrow")
+    frame = frame[frame["part"] == 6]
+    X, y = settle(frame[["a", "b"]], frame["number"])
+    assert X.optimize().npartitions == y.optimize().npartitions == 1
+
+
+@pytest.mark.parametrize(
+    "shuffle",
+    [
+        lambda frame: frame.merge(frame[["number", "h"]], on="number"),
+        lambda frame: frame.shuffle("key"),
+        lambda frame: frame.set_index("h"),
+        lambda frame: frame.sort_values("key"),
+        lambda frame: frame.repartition(partition_size="5kB"),
+    ],
+    ids=["merge", "shuffle", "set_index", "sort_values", "by size"],
+)
+def test_parts_of_a_shuffled_frame_match_if_computed_separately(folder, shuffle):
+    frame = shuffle(dd.read_parquet(folder))
+    parts = train_test_split(frame[["a", "number"]], frame["number"], random_state=0)
+    X_train, X_test, y_train, y_test = (part.compute() for part in parts)
+    assert [*X_train["number"], *X_test["number"]] == [*y_train, *y_test]
+    assert sorted([*y_train, *y_test]) == [*range(400)]
+
+
+def test_only_the_columns_in_use_are_read(folder, monkeypatch):
+    read, columns = ArrowDatasetEngine.read_partition, set()
+
+    def record(_, filesystem, pieces, wanted, *arguments, **options):
+        columns.update(wanted)
+        return read(filesystem, pieces, wanted, *arguments, **options)
+
+    frame = dd.read_parquet(folder)
+    monkeypatch.setattr(ArrowDatasetEngine, "read_partition", classmethod(record))
+    X, _, y, _ = train_test_split(frame[["a", "b"]], frame["y"])
+    y.compute()
+    assert columns == {"y"}
+    vectorizer = TableVectorizer().fit(X)
+    Ridge().fit(vectorizer.transform(X), y).predict(vectorizer.transform(frame)).compute()
+    assert columns == {"a", "b", "y"}
+
+
+def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
+    frame, keys = dd.read_parquet(folder), pd.DataFrame({"key": range(7)})
+    merged = frame.merge(dd.from_pandas(keys, npartitions=3), on="key")
+    with pytest.warns(UserWarning, match="rows were shuffled"):
+        Ridge().fit(merged[["a"]], np.zeros(400))
+    for fixed in (frame.merge(keys, on="key"), merged.persist(), train_test_split(merged)[0]):
+        Ridge().fit(fixed[["a"]], fixed["y"].compute())
+
+
+def test_a_frame_with_known_categories_is_fitted(folder):
+    frame = dd.read_parquet(folder).categorize(["key"])
+    features = TableVectorizer().fit_transform(frame[["a", "key"]])
+    assert Ridge().fit(features, frame["a"]).score(features, frame["a"]) > 0.99

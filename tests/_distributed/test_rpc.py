@@ -1,0 +1,122 @@
+"""Calls to one simulated worker."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from distributed import Status
+from distributed.protocol.pickle import dumps
+
+from dask_dml._data.block_source import WHOLE
+from dask_dml._distributed.rpc import BlockKeys, ResidentShards, RoundCall
+from dask_dml._engine.data_summary import EncodedTarget
+from dask_dml._engine.query import Query, TreeSum
+from dask_dml._loss.losses import LogisticLoss
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.request import Request
+
+N_BLOCKS = 4
+REQUEST = Request(LogisticLoss(), np.full((1, 4), 0.25), np.zeros(3), 2)
+
+
+class Stuck(Query):
+    """A query that goes on until a test releases it."""
+
+    released = threading.Event()
+    begun = []  # noqa: RUF012
+
+    def __call__(self, block):
+        self.begun.append(block.number)
+        self.released.wait()
+        return 1.0
+
+
+@pytest.fixture
+def worker():
+    rng = np.random.default_rng(0)
+    data = {}
+    for block in range(N_BLOCKS):
+        data["X", block] = rng.normal(size=(10, 3))
+        data["kept", block] = {"target": EncodedTarget(rng.integers(0, 2, size=10), None)}
+    with ThreadPoolExecutor(2) as pool:
+        yield SimpleNamespace(
+            address="tcp://here",
+            status=Status.running,
+            data=data,
+            executors={"default": pool},
+            state=SimpleNamespace(nthreads=2),
+        )
+
+
+def shard(number, *blocks):
+    return number, [BlockKeys(b, (("X", b), None, None, ("kept", b)), WHOLE) for b in blocks]
+
+
+def call(shards, query=None, limit_s=60.0):
+    return RoundCall(dumps(query or REQUEST), N_BLOCKS, limit_s, {}, dumps(shards))
+
+
+def expected(data, *blocks):
+    total = TreeSum(N_BLOCKS)
+    for block in blocks:
+        total.add(
+            (0, block),
+            block_statistics(REQUEST, data["X", block], *data["kept", block]["target"][:2]),
+        )
+    return total.nodes
+
+
+THREE_BLOCKS = [shard(0, 0, 1), shard(1, 2)]
+
+
+def answered(worker, *arguments, **options):
+    """Return the answer to a call."""
+    return ResidentShards(worker).do(call(*arguments, **options))
+
+
+def assert_nodes(answer, nodes):
+    found = answer.nodes
+    assert [node for node, _ in found] == [node for node, _ in nodes]
+    for (_, one), (_, other) in zip(found, nodes, strict=True):
+        assert one.loss == other.loss
+        np.testing.assert_array_equal(one.gradient, other.gradient)
+        np.testing.assert_array_equal(one.gram, other.gram)
+
+
+def test_a_call_does_its_shards(worker):
+    answer = answered(worker, THREE_BLOCKS)
+    assert_nodes(answer, expected(worker.data, 0, 1, 2))
+    assert [(at, number) for at, number, _, _ in answer.done] == [
+        ("tcp://here", 0),
+        ("tcp://here", 1),
+    ]
+    assert answer.undone == []
+
+
+def test_a_shard_whose_blocks_are_not_here_is_left(worker):
+    del worker.data["kept", 2]
+    answer = answered(worker, THREE_BLOCKS)
+    assert_nodes(answer, expected(worker.data, 0, 1))
+    assert [number for _, number, _, _ in answer.done] == [0]
+    assert "('kept', 2)" in answer.undone[0][1]
+
+
+def test_a_worker_that_is_paused_does_nothing(worker):
+    worker.status = Status.paused
+    answer = answered(worker, THREE_BLOCKS)
+    assert answer.done == []
+    assert answer.undone == [("tcp://here", "is paused")]
+
+
+def test_what_takes_too_long_is_left(worker):
+    shards = [shard(0, 0), shard(1, 1), shard(2, 2)]
+    answer = answered(worker, shards, query=Stuck(), limit_s=0.01)
+    Stuck.released.set()
+    assert answer.done == []
+    assert answer.undone == [("tcp://here", "TimeoutError()")] * 3
+    # There are two threads, so the third shard never began.
+    assert len(Stuck.begun) == 2

@@ -1,0 +1,103 @@
+"""Calls down a tree of simulated workers."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dask_dml._distributed import rpc as calls
+from dask_dml._distributed.rpc import STEP_S, Answer, RoundCall, add_answers, forward_call
+from dask_dml._engine.query import TreeSum
+
+
+class Fleet:
+    """Workers with one block each, of which some are dead."""
+
+    def __init__(self, values, dead=()):
+        self.values = values
+        self.dead = set(dead)
+        self.below = {}  # the workers below each one that was asked
+
+    def __call__(self, worker):
+        return SimpleNamespace(dml_call=partial(self.take, worker))
+
+    async def take(self, worker, call):
+        called = RoundCall(*call)
+        assert called.shards == worker.encode()
+        self.below[worker] = set(called.below)
+        if worker in self.dead:
+            raise OSError(f"{worker} is gone")
+        block = int(worker)
+        own = Answer([((0, block), self.values[block])], [(worker, block, 0.0, "")], [])
+        below = await forward_call(self, called)
+        return add_answers([own, *below], called.n_blocks)
+
+    def answer(self, fan_out):
+        n_blocks = len(self.values)
+        below = {str(block): b"%d" % block for block in range(n_blocks)}
+        call = RoundCall(b"", n_blocks, 1.0, below)
+        with mock.patch.object(calls, "FAN_OUT", fan_out):
+            answers = asyncio.run(forward_call(self, call))
+        assert len(answers) <= fan_out
+        return add_answers(answers, n_blocks)
+
+
+floats = st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=40)
+
+
+@given(floats, st.integers(2, 9))
+def test_the_sum_has_the_same_bits_for_every_tree(values, fan_out):
+    expected = TreeSum(len(values))
+    expected.update(((0, block), value) for block, value in enumerate(values))
+    fleet = Fleet(values)
+    answer = fleet.answer(fan_out)
+    assert answer.nodes == expected.nodes
+    assert sorted(fleet.below, key=int) == [str(block) for block in range(len(values))]
+    assert sorted(block for _, block, _, _ in answer.done) == list(range(len(values)))
+    assert list(answer.undone) == []
+
+
+@given(floats, st.integers(2, 9), st.data())
+def test_a_dead_worker_is_missing_with_all_below_it_and_no_others(values, fan_out, data):
+    workers = [str(block) for block in range(len(values))]
+    dead = data.draw(st.sets(st.sampled_from(workers)))
+    fleet = Fleet(values, dead)
+    answer = fleet.answer(fan_out)
+    lost = dead.union(*(fleet.below.get(worker, ()) for worker in dead))
+    done = [str(block) for _, block, _, _ in answer.done]
+    assert sorted(done, key=int) == [worker for worker in workers if worker not in lost]
+    assert {worker for worker, _ in answer.undone} <= dead
+    expected = TreeSum(len(values))
+    expected.update(((0, int(worker)), values[int(worker)]) for worker in done)
+    assert answer.nodes == expected.nodes
+
+
+async def refuse(**message):
+    return None  # as a worker does that has no such handler
+
+
+async def fail(**message):
+    raise ZeroDivisionError("in the handler")
+
+
+async def hang(**message):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(
+    ("handler", "reason"),
+    [(refuse, "takes no calls"), (fail, "ZeroDivisionError"), (hang, "TimeoutError")],
+)
+def test_the_reason_is_told_if_a_worker_does_nothing(handler, reason):
+    call = RoundCall(b"", 1, -STEP_S, {"0": b""})
+    (answer,) = asyncio.run(forward_call(lambda _: SimpleNamespace(dml_call=handler), call))
+    assert answer.done == []
+    ((worker, found),) = answer.undone
+    assert worker == "0"
+    assert reason in found

@@ -1,0 +1,189 @@
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import pytest
+import scipy.sparse
+from support.bits import same_bits
+
+from dask_dml._data.block_source import ArraySource, RawBlock
+from dask_dml._engine.data_summary import SurveyQuery, TargetEncoder, TargetKind, survey_block
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.loop import RunSpec
+from dask_dml._engine.query import Block, TreeSum
+from dask_dml._loss.losses import L2Penalty, LogisticLoss, SquaredLoss
+from dask_dml.errors import DataError, FitError
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, consecutive_folds
+from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.request import Request
+from dask_dml.linear_model._solvers.minimize import minimise
+from dask_dml.linear_model._solvers.newton import Newton
+from dask_dml.linear_model._solvers.protocol import Goal
+
+N, P = 1000, 3
+CHUNKS = (130, 200, 1, 300, 69, 200, 100)
+NAMES = ("a", "b", "c")
+
+
+def source(chunks=CHUNKS, sparse=False, weighted=True):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(N, P))
+    y = np.where(X[:, 0] + rng.logistic(size=N) > 0, "yes", "no")
+    return ArraySource(
+        scipy.sparse.csr_array(X) if sparse else X,
+        y,
+        rng.random(N) if weighted else None,
+        NAMES,
+        chunks,
+    )
+
+
+ENCODER = TargetEncoder(np.array(["no", "yes"]), np.array([1.0, 2.0]))
+SURVEY = SurveyQuery(TargetKind.CLASSES, NAMES)
+REQUEST = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.4]]), np.zeros(P), 2)
+
+
+def by_hand(given, request=REQUEST):
+    """Survey and sums without an executor."""
+    surveys, sums = TreeSum(len(CHUNKS)), TreeSum(len(CHUNKS))
+    for number, load in enumerate(given.loaders()):
+        block = load()
+        surveys.add((0, number), survey_block(TargetKind.CLASSES, NAMES, number, *block))
+        target, weight, _ = ENCODER.encode(block.y, block.sample_weight)
+        sums.add((0, number), block_statistics(request, block.X, target, weight))
+    return surveys.value, sums.value
+
+
+@pytest.mark.parametrize(
+    "memory_bytes", [None, 0, 4 * P * N], ids=["resident", "streamed", "half of each"]
+)
+@pytest.mark.parametrize("n_threads", [1, 2, 16])
+@pytest.mark.parametrize("sparse", [False, True])
+def test_bits_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse):
+    given = source(sparse=sparse)
+    survey, sums = by_hand(given)
+    executor = LocalExecutor(given, n_threads, memory_bytes)
+    try:
+        found = executor.ask(SURVEY)
+        assert same_bits(found.total, survey)
+        executor.derive(ENCODER)
+        for _ in range(2):
+            result = executor.ask(REQUEST)
+            assert same_bits(result.total, sums)
+    finally:
+        executor.close()
+    assert result.seconds >= 0.0
+    assert list(result.busy_s) == ["local"]
+    assert (result.nbytes, result.faults) == (0, ())
+
+
+@dataclass
+class Counting:
+    """A source that records which blocks are loaded."""
+
+    inner: ArraySource
+    loads: list[int] = field(default_factory=list)
+
+    feature_names = NAMES
+    row_chunks = CHUNKS
+    block_nbytes = tuple(8.0 * P * n for n in CHUNKS)
+
+    @property
+    def columns(self):
+        return self.inner.columns
+
+    def loaders(self):
+        return [
+            lambda number=number, load=load: self._load(number, load)
+            for number, load in enumerate(self.inner.loaders())
+        ]
+
+    def _load(self, number, load) -> RawBlock:
+        self.loads.append(number)
+        return load()
+
+
+def count_loads(memory_bytes):
+    """Number of times that each block is loaded in a survey and three rounds."""
+    counting = Counting(source())
+    executor = LocalExecutor(counting, 2, memory_bytes)
+    executor.ask(SURVEY)
+    executor.derive(ENCODER)
+    for _ in range(3):
+        executor.ask(REQUEST)
+    executor.close()
+    return Counter(counting.loads)
+
+
+@pytest.mark.parametrize(("memory_bytes", "times"), [(None, 1), (8 * P * N, 1), (0, 4)])
+def test_blocks_in_memory_are_loaded_once_and_others_in_every_round(memory_bytes, times):
+    assert count_loads(memory_bytes) == dict.fromkeys(range(len(CHUNKS)), times)
+
+
+def test_as_many_blocks_stay_as_there_is_memory_for():
+    times = count_loads(int(8 * P * N * 0.6))
+    assert set(times.values()) == {1, 4}
+    kept = sum(CHUNKS[block] for block, n in times.items() if n == 1)
+    assert 0.4 * N < kept <= 0.6 * N
+
+
+def test_no_thread_is_left_behind_after_a_fit_or_an_error():
+    before = set(threading.enumerate())
+    for memory_bytes in (None, 0):
+        given = source()
+        given.X[400, 1] = np.nan
+        executor = LocalExecutor(given, 2, memory_bytes)
+        with pytest.raises(DataError, match=r"block 3, column 1 \('b'\), first at row 69"):
+            executor.ask(SURVEY)
+        executor.close()
+    left = [t for t in set(threading.enumerate()) - before if t.is_alive()]
+    assert left == []
+
+
+def test_an_infinite_objective_is_an_error_that_names_the_run():
+    X = np.array([[1.0], [2.0]])
+    given = ArraySource(X, np.array([1e150, -1e150]), None, ("a",), (2,))
+    executor = LocalExecutor(given)
+    try:
+        with np.errstate(over="ignore"):
+            survey = executor.ask(SurveyQuery(TargetKind.NUMBERS, ("a",)))
+            executor.derive(TargetEncoder())
+            problem = Problem(SquaredLoss(), L2Penalty(1.0), 1e50, survey.total, True)
+            run = RunSpec("r7", "newton", "SquaredLoss", 2, 1, 1, 5, 1e-8)
+            with pytest.raises(FitError, match=r"objective is inf .*rescale") as caught:
+                minimise(
+                    problem,
+                    Newton(Goal.from_problem(problem, 1e-8, 5)),
+                    problem.start(),
+                    executor,
+                    run,
+                    survey,
+                    [],
+                )
+    finally:
+        executor.close()
+    assert caught.value.run == "r7"
+
+
+@pytest.mark.parametrize("memory_bytes", [0, 10**9], ids=["streamed", "resident"])
+@pytest.mark.parametrize("n_threads", [1, 3])
+def test_bits_of_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_threads):
+    given = source()
+    encoder = FoldEncoder(ENCODER, consecutive_folds(CHUNKS, 3))
+    asked = FoldRequest((REQUEST, replace(REQUEST, order=1)), 3)
+    expected = TreeSum(len(CHUNKS))
+    for number, load in enumerate(given.loaders()):
+        block = Block(number, *load())
+        expected.add((0, number), asked(block.after([encoder.for_block(number)])))
+    executor = LocalExecutor(given, n_threads, memory_bytes)
+    try:
+        executor.ask(SURVEY)
+        executor.derive(encoder)
+        total = executor.ask(asked, 0).total
+    finally:
+        executor.close()
+    assert same_bits(total, expected.value)

@@ -1,0 +1,115 @@
+"""Sums over numbers and category codes are those of the indicator columns."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from support.losses import reference_statistics
+
+from dask_dml._engine.data_summary import EncodedBlock, TargetKind, survey_block
+from dask_dml._loss.losses import (
+    HuberLoss,
+    LogisticLoss,
+    MultinomialLoss,
+    PoissonLoss,
+    SquaredHingeLoss,
+    SquaredLoss,
+)
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import stack_rows, take_columns
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.request import Request
+
+LOSSES = [
+    LogisticLoss(),
+    SquaredLoss(),
+    PoissonLoss(),
+    MultinomialLoss(3),
+    SquaredHingeLoss(3),
+    HuberLoss(-1.0, 1.5, 0.7),
+]
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    n=st.one_of(st.integers(0, 200), st.just(16_500)),  # several sub-blocks
+    m=st.integers(0, 20),
+    sizes=st.lists(st.integers(1, 12), min_size=0, max_size=4),
+    order=st.sampled_from([1, 2]),
+    loss=st.sampled_from(LOSSES),
+    dtype=st.sampled_from(["f4", "f8"]),
+    is_centred=st.booleans(),
+    has_intercept=st.booleans(),
+    seed=st.integers(0, 2**16),
+)
+def test_sums_are_those_of_the_indicators(
+    n, m, sizes, order, loss, dtype, is_centred, has_intercept, seed
+):
+    rng = np.random.default_rng(seed)
+    codes = np.empty((n, len(sizes)), np.int32)
+    for group, size in enumerate(sizes):
+        codes[:, group] = rng.integers(-1, size, n)
+    block = CategoricalBlock(rng.normal(size=(n, m)).astype(dtype), codes, tuple(sizes))
+    p = block.shape[1]
+    target = rng.integers(0, max(loss.n_outputs, 2), n).astype(np.int32)
+    weight = rng.uniform(0.0, 2.0, n)
+    width = isinstance(loss, HuberLoss)
+    theta = 0.3 * rng.normal(size=(loss.n_outputs, p + has_intercept))
+    theta = np.pad(theta, ((0, 0), (0, int(width))))
+    asked = Request(loss, theta, np.linspace(-1.0, 1.0, p) * is_centred, order)
+    mine = block_statistics(asked, block, target, weight)
+    theirs = reference_statistics(asked, block.toarray(), target, weight)
+    close = {"rtol": 1e-10, "atol": 1e-11 * max(n, 10)}
+    np.testing.assert_allclose(mine.loss, theirs.loss, **close)
+    np.testing.assert_allclose(mine.gradient, theirs.gradient, **close)
+    if order == 2:
+        np.testing.assert_allclose(mine.gram, theirs.gram, **close)
+        np.testing.assert_array_equal(mine.gram, mine.gram.T)
+
+
+def test_a_category_that_every_row_has_vanishes_when_it_is_centred():
+    n, rng = 3_000, np.random.default_rng(0)
+    codes = np.stack([np.full(n, 1), rng.integers(0, 3, n)], axis=1).astype(np.int32)
+    block = CategoricalBlock(rng.normal(1e6, 1.0, (n, 1)), codes, (2, 3))
+    y, weight = rng.integers(0, 2, n), rng.uniform(0.1, 1.0, n)
+    survey = survey_block(TargetKind.CLASSES, ("",) * 6, 0, block, y, weight)
+    asked = Request(LogisticLoss(), np.zeros((1, 7)), survey.mean, 2)
+    found = block_statistics(asked, block, y.astype(np.int32), weight)
+    assert np.abs(found.gradient[0, 2]) < 1e-12
+    assert np.abs(found.gram[2]).max() < 1e-9
+    # The number far from zero keeps its digits.
+    assert found.gram[0, 0] == pytest.approx(0.25 * weight.sum(), rel=0.1)
+
+
+@pytest.mark.parametrize("columns", [[], [0], [1, 2, 5, 8], [4], list(range(9))], ids=str)
+def test_some_columns_stay_codes(columns):
+    rng = np.random.default_rng(0)
+    codes = np.stack([rng.integers(-1, size, 50) for size in (3, 4)], axis=1).astype(np.int32)
+    block = CategoricalBlock(rng.normal(size=(50, 2)), codes, (3, 4))
+    found = take_columns(block, np.array(columns, np.intp))
+    assert isinstance(found, CategoricalBlock)
+    np.testing.assert_array_equal(found.toarray(), block.toarray()[:, columns])
+
+
+@pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)], ids=repr)
+def test_blocks_add_up_a_small_form_of_the_gram_matrix(loss):
+    n, rng = 400, np.random.default_rng(0)
+    codes = np.stack([rng.integers(0, size, n) for size in (300, 4)], axis=1).astype(np.int32)
+    numbers = rng.normal(size=(n, 3))
+    parts = [slice(0, 150), slice(150, n)]
+    y = rng.integers(0, max(loss.n_outputs, 2), n).astype(np.int32)
+    theta = 0.1 * rng.normal(size=(loss.n_outputs, 308))
+    asked = Request(loss, theta, rng.uniform(0.0, 0.01, 307), 2)
+    blocks = [CategoricalBlock(numbers[own], codes[own], (300, 4)) for own in parts]
+    first, second = (
+        asked.evaluate(EncodedBlock(X, y[own], None)) for X, own in zip(blocks, parts, strict=True)
+    )
+    assert first.gram is None
+    found = (first + second).with_gram()
+    assert first.nbytes < 0.05 * found.gram.nbytes
+    whole = stack_rows(blocks)
+    expected = reference_statistics(asked, whole.toarray(), y, None)
+    np.testing.assert_allclose(found.gram, expected.gram, atol=1e-9)
+    assert found.coded is None

@@ -1,0 +1,88 @@
+"""The fits that the dashboard shows."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from dask_dml._monitoring.dashboard import Board
+
+
+def describe(run="a", first=0, n_rounds=3, **changed):
+    rounds = range(first, first + n_rounds)
+    fit = {
+        "id": run,
+        "estimator": "LogisticRegression",
+        "started_s": 100.0,
+        "ended_s": None,
+        "is_on_cluster": True,
+        "rounds": {"round": list(rounds), "kind": ["gradients"] * n_rounds},
+        "workers": {"one": {"blocks": "0-3"}, "two": {"blocks": "4-7"}},
+        "faults": [],
+    }
+    return fit | changed
+
+
+def event(kind, time_s=110.0, run=""):
+    return {"kind": kind, "worker": "two", "time_s": time_s, "run": run}
+
+
+def test_rounds_come_in_parts():
+    board = Board()
+    board.record("client", describe())
+    board.record("client", describe(first=3))
+    (fit,) = board.fits(["one", "two"])
+    assert fit["rounds"]["round"] == [0, 1, 2, 3, 4, 5]
+    assert board.n_rounds == {"gradients": 6}
+
+
+def test_the_latest_fits_are_kept_with_a_few_hundred_rounds():
+    board = Board()
+    for number in range(100):
+        board.record("client", describe(str(number), n_rounds=10_000))
+        board.note_steps(str(number), "one", 1.0)
+    fits = board.fits([])
+    assert board.fits([], "95")[4]["rounds"]
+    assert [fit["id"] for fit in fits[:2]] == ["99", "98"]
+    assert len(fits) == 20
+    assert fits[0]["rounds"]["round"][-1] == 9_999
+    assert len(json.dumps(fits)) < 500_000
+
+
+@pytest.mark.parametrize(
+    ("kind", "state"),
+    [("worker-suspected", "suspect"), ("worker-draining", "draining"), ("worker-lost", "lost")],
+)
+def test_events_show_before_the_client_tells_of_them(kind, state):
+    board = Board()
+    board.record("client", describe())
+    board.note(event(kind, time_s=50.0))
+    board.note(event(kind, run="another"))
+    assert board.fits(["one", "two"])[0]["faults"] == []
+    board.note(event(kind))
+    (fit,) = board.fits(["one", "two"])
+    assert [fault["kind"] for fault in fit["faults"]] == [kind]
+    assert {name: worker["state"] for name, worker in fit["workers"].items()} == {
+        "one": "",
+        "two": state,
+    }
+    board.record("client", describe(first=3, faults=[event(kind)]))
+    assert len(board.fits(["one", "two"])[0]["faults"]) == 1
+
+
+def test_a_worker_that_the_cluster_lacks_is_lost():
+    board = Board()
+    board.record("client", describe())
+    (fit,) = board.fits(["one"])
+    assert fit["workers"]["two"]["state"] == "lost"
+
+
+def test_fits_end_with_their_client():
+    board = Board()
+    board.record("gone", describe("a"))
+    board.record("here", describe("b"))
+    board.forget("gone")
+    running, ended = board.fits(["one", "two"], "a")
+    assert running["ended_s"] is None
+    assert (ended["id"], ended["reason"]) == ("a", "left by its client")

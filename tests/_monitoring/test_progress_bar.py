@@ -1,0 +1,130 @@
+"""Progress bars of fits."""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+from functools import partial, partialmethod
+from types import SimpleNamespace
+
+import dask
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.pipeline import make_pipeline
+from tqdm import tqdm
+
+from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._engine.query import RoundResult
+from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.errors import DataError
+from dask_dml.linear_model import LogisticRegression, SGDClassifier
+from dask_dml.preprocessing import TableVectorizer
+
+
+@pytest.fixture
+def shown(monkeypatch, capsys):
+    """Everything that a fit has shown, also in the first moment."""
+    monkeypatch.setattr("dask_dml._monitoring.progress_bar.DELAY_S", 0.0)
+    often = partialmethod(tqdm.__init__, mininterval=0, miniters=0)
+    monkeypatch.setattr(tqdm, "__init__", often)
+    with dask.config.set({"dml.progress": True}):
+        yield lambda: capsys.readouterr().err
+
+
+@pytest.fixture
+def rows():
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(2_000, 5))
+    return X, X[:, 0] + rng.logistic(size=len(X)) > 0
+
+
+def test_a_bar_goes_towards_the_wanted_gap(shown, rows):
+    LogisticRegression().fit(*rows)
+    text = shown()
+    shares = [int(share) for share in re.findall(r"(\d+)%", text)]
+    assert shares == sorted(shares)
+    assert shares[-1] == 100
+    assert "newton, 2,000 rows" in text
+    assert re.search(r"converged, at most \de-\d\d above the optimum", text)
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_epochs_are_counted_without_a_tolerance(shown, rows):
+    SGDClassifier(max_iter=4, tol=None).fit(*rows)
+    assert {"25%", "50%", "75%", "100%"} <= set(re.findall(r"\d+%", shown()))
+
+
+def test_warnings_of_the_fit_appear_once_beside_the_bar(shown, rows):
+    def warn(event):
+        if isinstance(event, RoundEnded) and event.round == 0:
+            logging.getLogger("dask_dml._distributed.faults.monitor_client").warning("one was lost")
+            logging.getLogger("distributed.nanny").warning("Restarting worker")
+
+    LogisticRegression(callbacks=[warn]).fit(*rows)
+    text = shown()
+    assert text.count("one was lost") == 1
+    assert "Restarting" not in text
+
+
+def test_trees_are_counted_and_held_out_rows_may_end_them_early(shown, rows):
+    HistGradientBoostingClassifier(max_iter=4, early_stopping=True).fit(*rows)
+    text = shown()
+    assert {"25%", "50%", "75%", "100%"} <= set(re.findall(r"\d+%", text))
+    assert re.search(r"round 2, objective 0\.\d+, 0\.\d+ on held-out rows", text)
+    assert "all rounds done" in text
+
+
+def test_a_pipeline_shows_its_stages_from_the_first_one_on(shown, rows):
+    make_pipeline(TableVectorizer(), LogisticRegression()).fit(pd.DataFrame(rows[0]), rows[1])
+    text = shown()
+    stages = (
+        "learning the columns",
+        "TableVectorizer: 100%",
+        "reading the rows",
+        "newton, 2,000 rows",
+    )
+    places = [text.index(stage) for stage in stages]
+    assert places == sorted(places)
+
+
+def test_a_fit_that_fails_ends_its_line_and_its_thread(shown, rows):
+    with pytest.raises(DataError):
+        LogisticRegression().fit(rows[0] * np.nan, rows[1])
+    assert shown().endswith("\n")
+    for thread in threading.enumerate():
+        if thread.name == "dml-progress":
+            thread.join(10.0)
+            assert not thread.is_alive()
+
+
+def test_the_time_left_counts_no_compilation(shown, monkeypatch):
+    clock = SimpleNamespace(monotonic=partial(next, iter([0.0, 1000.0, 1010.0])))
+    monkeypatch.setattr("dask_dml._monitoring.progress_bar.time", clock)
+    run = RunSpec("run", "trees", "", 100, 5, 1, max_iter=100, tol=0.0)
+    result = RoundResult(None, 10.0, {"local": 10.0}, 0)
+    bar = ProgressBar()
+    bar(FitStarted(run, result))
+    for number in range(3):
+        if number == 1:
+            bar(StageStarted("Trees", "compiling"))
+        bar(RoundEnded(run, number, 0, "", 0.5, np.nan, 81 + number, 1.0, result))
+    bar.close()
+    assert "about 170 s left" in shown()
+
+
+def test_the_time_left_counts_from_where_the_fit_has_started(shown, monkeypatch):
+    """Trees of an earlier fit or of a checkpoint took no time."""
+    clock = SimpleNamespace(monotonic=partial(next, iter([0.0, 10.0])))
+    monkeypatch.setattr("dask_dml._monitoring.progress_bar.time", clock)
+    run = RunSpec("run", "trees", "", 100, 5, 1, max_iter=100, tol=0.0)
+    result = RoundResult(None, 10.0, {"local": 10.0}, 0)
+    bar = ProgressBar()
+    bar(FitStarted(run, result))
+    for number in range(2):
+        bar(RoundEnded(run, number, 0, "", 0.5, np.nan, 81 + number, 1.0, result))
+    bar(FitEnded(run, "converged", np.nan))
+    assert "82%" in (text := shown())
+    assert "about 180 s left" in text

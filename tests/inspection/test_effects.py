@@ -1,0 +1,67 @@
+"""p-values of differences, compared with exact distributions and with simulations."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import scipy.stats
+
+from dask_dml._matrix.statistics import column_statistics, indicators
+from dask_dml.inspection._profile import (
+    SIGNIFICANCE,
+    mean_difference,
+    share_difference,
+    stability_index,
+)
+
+
+@pytest.mark.parametrize("share", [0.001, 0.02, 0.5])
+@pytest.mark.parametrize("n", [30, 1_000])
+def test_the_p_value_of_a_share_is_not_below_the_exact_binomial_one(share, n):
+    most = 10**9  # rows of a group so large that its share is practically known
+    k = np.arange(n + 1)
+    found = share_difference(
+        indicators(np.full(n + 1, int(share * most)), np.full(n + 1, most)),
+        indicators(k, np.full(n + 1, n)),
+    )
+    far = np.abs(k / n - share)
+    pmf = scipy.stats.binom.pmf(k, n, share)
+    exact = np.array([pmf[far >= each - 1e-12].sum() for each in far])
+    assert np.all(found.p_value >= np.minimum(exact, 1.0) - 1e-12)
+
+
+def test_the_stability_index_follows_its_definition():
+    index, p_value = stability_index(np.array([100, 300, 600]), np.array([20, 20, 60]))
+    a, b = np.array([0.1, 0.3, 0.6]), np.array([0.2, 0.2, 0.6])
+    assert index == pytest.approx(np.sum((b - a) * np.log(b / a)))
+    scaled = index / (1 / 1_000 + 1 / 100)
+    assert p_value == pytest.approx(scipy.stats.chi2.sf(scaled, 2))
+
+
+@pytest.mark.parametrize(
+    "draw",
+    [
+        lambda rng, size: rng.normal(size=size),
+        lambda rng, size: rng.lognormal(size=size),
+        lambda rng, size: rng.standard_t(3, size=size),
+        lambda rng, size: (rng.random(size) < 0.01).astype(float),
+    ],
+    ids=["normal", "lognormal", "long tails", "rare"],
+)
+@pytest.mark.parametrize("n", [2, 20, 200])
+def test_false_positives_are_not_more_frequent_than_the_significance_level(draw, n):
+    rng = np.random.default_rng(2)
+    one, other = draw(rng, (1_000, 4_000)), draw(rng, (n, 4_000))
+    found = mean_difference(column_statistics(one), column_statistics(other))
+    assert (found.p_value <= SIGNIFICANCE).mean() <= SIGNIFICANCE
+
+
+def test_p_values_of_the_stability_index_are_nearly_exact():
+    rng = np.random.default_rng(3)
+    bins = np.full(10, 0.1)
+    p_values = [
+        stability_index(rng.multinomial(2_000, bins), rng.multinomial(1_000, bins))[1]
+        for _ in range(4_000)
+    ]
+    # 40 of 4,000 are expected, with a standard deviation of 6.
+    assert abs((np.array(p_values) <= 0.01).sum() - 40) < 30

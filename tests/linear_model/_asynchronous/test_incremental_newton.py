@@ -1,0 +1,121 @@
+"""Asynchronous fits reach the optimum with slow, lost and stopped members, and can be replayed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import dask.array as da
+import numpy as np
+import pytest
+from support.simulation.training import SimulatedTraining, SortedRows
+
+import dask_dml as dml
+from dask_dml._loss.losses import LogisticLoss, PoissonLoss
+from dask_dml.linear_model import LogisticRegression
+from dask_dml.linear_model._asynchronous.incremental_newton import AsynchronousFit, BlockEvaluation
+from dask_dml.linear_model._objective.request import Ask
+
+N_BLOCKS = 12
+
+
+class Rows(SortedRows):
+    """Rows of 12 blocks, and a fit that starts near."""
+
+    def __init__(self, loss):
+        super().__init__(loss, N_BLOCKS)
+        self.fit = self.start_at(self.near)
+
+    def start_at(self, point):
+        near, problem = self.case.sums(point, 2), self.case.problem
+        evaluate = BlockEvaluation(problem, Ask(point, 1))
+        gradients = np.stack([evaluate(block).gradient for block in self.blocks.values()])
+        return AsynchronousFit(problem, point, near.value, gradients, near.hessian, 1.0, 1e-8)
+
+    def play(self, fit=None, n_members=4, *, strikes=0, seed=0, **options):
+        assigned = np.array_split(range(N_BLOCKS), n_members)
+        fit = self.fit if fit is None else fit
+        assigned = [own.tolist() for own in assigned]
+        run = SimulatedTraining(fit, self.blocks, assigned, seed=seed, latency_s=1e-3, **options)
+        run.strike(seed, strikes, 2.0)
+        return run, run.play()
+
+
+@pytest.fixture(scope="module")
+def rows():
+    return Rows(LogisticLoss())
+
+
+def test_nobody_waits_for_a_slow_member(rows):
+    _, result = rows.play()
+    slow, late = rows.play(block_s=[0.02, 0.02, 0.02, 0.2])
+    assert max(rows.gap(result), rows.gap(late)) < 1e-9
+    assert slow.network.clock.now_s < 5 * 3 * 0.2  # five gradients of each of its three blocks
+    n_reports = np.bincount(late.arrays["journal"][:, 0])
+    assert n_reports[:9].min() > 2 * n_reports[9:].max()
+
+
+def test_staleness_bounds_how_far_blocks_are_apart(rows):
+    _, result = rows.play(replace(rows.fit, staleness=2), block_s=[0.02, 0.02, 0.02, 0.2])
+    assert rows.gap(result) < 1e-9
+    reports = result.arrays["journal"][:, :1] == np.arange(N_BLOCKS)
+    done = reports.cumsum(axis=0)
+    assert np.ptp(done, axis=1).max() == 2
+
+
+def check_schedules(rows, seeds):
+    for seed in seeds:
+        _, result = rows.play(strikes=seed % 6, seed=seed)
+        assert rows.gap(result) < 1e-8, seed
+
+
+def test_members_that_are_killed_or_stopped_change_no_optimum(rows):
+    check_schedules(rows, range(40))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_fits_end_under_ten_thousand_schedules(rows):
+    check_schedules(rows, range(40, 10_040))
+
+
+def test_a_journal_gives_the_same_bits_on_another_number_of_members(rows):
+    for seed in range(5):
+        _, first = rows.play(seed=seed, strikes=2)
+        journal = first.arrays["journal"]
+        assert journal[0].nbytes <= 16
+        for n_members in (1, 3):
+            fit = replace(rows.fit, journal=journal)
+            _, again = rows.play(fit, n_members, seed=100 + seed, strikes=seed)
+            np.testing.assert_array_equal(again.arrays["point"], first.arrays["point"])
+
+
+@pytest.mark.parametrize("loss", [LogisticLoss(), PoissonLoss()])
+def test_steps_that_go_too_far_are_taken_back(loss):
+    """Where the curvature is almost 0, steps are so long that the next losses overflow."""
+    rows = Rows(loss)
+    far = rows.optimum.copy()
+    far[-1] -= 10.0 * len(rows.case.X) ** 0.5  # the intercept
+    _, result = rows.play(rows.start_at(far))
+    assert result.values["n_back"] > 0
+    assert rows.gap(result) < 1e-8
+
+
+def test_a_member_goes_on_if_its_duplicate_dies(rows):
+    assigned = [[*range(6)], [*range(6, N_BLOCKS)]]
+    for seed in range(40):
+        run = SimulatedTraining(rows.fit, rows.blocks, assigned, seed=seed, latency_s=0.01)
+        first = next(iter(run.network.processes))
+        run.network.processes[first].stop(0.1 + 0.01 * (seed % 7))
+        run.duplicate(first)
+        duplicate = list(run.network.processes)[-1]
+        run.network.clock.after(0.05 + 0.01 * (seed % 11), run.replace, duplicate)
+        assert rows.gap(run.play()) < 1e-8, seed
+
+
+def test_a_fit_may_start_at_its_optimum():
+    X = np.repeat([[1.0], [-1.0], [1.0], [-1.0]], 5, axis=0)
+    y = np.repeat([0, 1], 10)
+    runtime = dml.Runtime(client="local", consistency="async")
+    model = LogisticRegression(C=0.7, runtime=runtime)
+    model.fit(da.from_array(X, chunks=(5, 1)), da.from_array(y, chunks=5))
+    np.testing.assert_allclose(model.coef_, 0.0, atol=1e-12)

@@ -1,0 +1,135 @@
+"""The solver for a grid of blocks suits its shape, and the fit says why."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from support.solving import Case
+
+from dask_dml._engine.data_summary import TargetKind, survey_block
+from dask_dml._engine.solver import CONVERGED
+from dask_dml._loss.losses import ElasticNetPenalty, L2Penalty, LogisticLoss, MultinomialLoss
+from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._solvers import auto as choice
+from dask_dml.linear_model._solvers.auto import SolverChain, choose_for_grid, choose_solver
+from dask_dml.linear_model._solvers.first_order import LBFGS, BlockNewton, GradientDescent
+from dask_dml.linear_model._solvers.gap import GapCertificate
+from dask_dml.linear_model._solvers.newton import Newton
+from dask_dml.linear_model._solvers.proximal import ProximalLBFGS
+
+
+def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
+    loss = LogisticLoss() if loss is None else loss
+    penalty = L2Penalty(1.0) if penalty is None else penalty
+    rng = np.random.default_rng(0)
+    X = np.broadcast_to(rng.normal(size=(n_rows, 1)), (n_rows, n_terms))
+    target = np.arange(n_rows) % max(loss.n_outputs, 2)
+    survey = survey_block(TargetKind.CLASSES, ("",) * n_terms, 0, X, target, None)
+    return Problem(loss, penalty, 1.0, survey, intercept)
+
+
+@pytest.mark.parametrize(
+    ("part_terms", "n_rows", "expected"),
+    [
+        ((40, 50), 100, BlockNewton),
+        ((40, 80), 100, LBFGS),
+        ((3, 4), 100, LBFGS),
+        ((30, 2_001), 2_100, LBFGS),
+        ((30, 2_000), 2_100, BlockNewton),
+    ],
+)
+def test_column_parts_get_hessians_where_those_pay(part_terms, n_rows, expected):
+    found = choose_for_grid("auto", problem(sum(part_terms), n_rows=n_rows), 1e-8, 100, part_terms)
+    assert type(found.solver) is expected
+    for number in (n_rows, sum(part_terms), len(part_terms), max(part_terms)):
+        assert f"{number:,}" in found.why
+
+
+def test_the_outputs_of_several_classes_have_a_hessian_each():
+    terms = (1_000, 1_500)
+    two = choose_for_grid("auto", problem(2_500, n_rows=2_600), 1e-8, 100, terms)
+    many = problem(2_500, n_rows=2_600, loss=MultinomialLoss(3))
+    assert type(two.solver) is BlockNewton
+    assert type(choose_for_grid("auto", many, 1e-8, 100, terms).solver) is LBFGS
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("lbfgs", LBFGS), ("gd", GradientDescent), ("block-newton", BlockNewton)],
+)
+def test_what_is_asked_for_is_what_one_gets(name, expected):
+    found = choose_for_grid(name, problem(20), 1e-8, 100, (10, 10))
+    assert type(found.solver) is expected
+    assert found.solver.name == name
+    assert name in found.why
+
+
+@pytest.mark.parametrize("name", ["auto", "lbfgs", "gd", "block-newton"])
+def test_absolute_values_need_a_proximal_step(name):
+    penalty = ElasticNetPenalty(0.1, 0.1)
+    found = choose_for_grid(name, problem(20, penalty=penalty), 1e-8, 100, (10, 10))
+    assert type(found.solver) is ProximalLBFGS
+    assert "L1" in found.why
+
+
+@pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)])
+@pytest.mark.parametrize("penalty", [L2Penalty(1.0), ElasticNetPenalty(0.0, 0.1)])
+def test_free_intercepts_get_a_gap_certificate(penalty, loss):
+    free = problem(20, penalty=penalty, loss=loss, intercept=True)
+    found = choose_for_grid("auto", free, 1e-8, 100, (10, 10))
+    assert type(found.solver) is SolverChain
+    assert type(found.solver.second) is GapCertificate
+
+
+def test_nothing_certifies_columns_that_are_free_too():
+    free = problem(20, penalty=L2Penalty(0.0), intercept=True)
+    assert type(choose_for_grid("auto", free, 1e-8, 100, (10, 10)).solver) is BlockNewton
+
+
+@pytest.mark.parametrize(("spread", "needs_hessians"), [(0.0, False), (3.0, True)])
+def test_the_condition_number_decides_between_gradients_and_hessians(spread, needs_hessians):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(6_000, 150)) + spread * rng.normal(size=(6_000, 1))
+    case = Case(LogisticLoss(), X, rng.random(6_000) < 1.0 / (1.0 + np.exp(-X[:, 0])))
+    solver = choose_solver("auto", case.problem, 1e-8, 100, 0.0).solver
+    state = case.solve(solver)
+    assert state.gap <= 1e-8
+    assert any(ask.order == 2 for ask in case.asked) == needs_hessians
+    # A fit that is interrupted after any round goes on to the same bits.
+    np.testing.assert_array_equal(case.solve(solver, is_stored=True).point, state.point)
+
+
+def orders_case(strength, n_rows=12_000, size=60):
+    """Numbers and two categories, of which one has many levels with a few rows each."""
+    rng = np.random.default_rng(0)
+    many = np.minimum(rng.geometric(0.1, n_rows) - 1, size - 1)
+    codes = np.stack([rng.integers(0, 3, n_rows), many], axis=1).astype(np.int32)
+    numbers = rng.normal(size=(n_rows, 2))
+    score = numbers[:, 0] + codes[:, 0] + rng.normal(size=size)[many] - 3.0
+    y = rng.random(n_rows) < 1.0 / (1.0 + np.exp(-score))
+    return Case(LogisticLoss(), CategoricalBlock(numbers, codes, (3, size)), y, multiplier=strength)
+
+
+@pytest.mark.parametrize("strength", [1e-3, 1.0, 100.0, 1e6])
+def test_tables_with_rare_levels_take_few_hessians_at_any_strength(strength, monkeypatch):
+    monkeypatch.setattr(choice, "_LARGE", 50_000)
+    case = orders_case(strength)
+    found = choose_solver("auto", case.problem, 1e-8, 100, 0.0)
+    assert "with up to 5 values" in found.why
+    state = case.solve(found.solver)
+    assert state.reason == CONVERGED
+    assert state.gap <= 1e-8
+    assert all(ask.order == 2 for ask in case.asked)
+    assert case.asked[0].share < 0.2
+    assert sum(ask.share == 1.0 for ask in case.asked) <= (4 if strength <= 1.0 else 14)
+    exact = case.solve(Newton(case.goal(1e-12)))
+    assert state.value <= exact.value * (1.0 + 1e-8)
+    # A fit that is interrupted after any round goes on to the same bits.
+    np.testing.assert_array_equal(case.solve(found.solver, is_stored=True).point, state.point)
+
+
+def test_many_values_a_row_or_few_rows_are_solved_as_before():
+    assert "with up to" not in choose_solver("auto", problem(20), 1e-8, 100, 0.0).why
+    few = orders_case(1.0, n_rows=600)
+    assert "with up to" not in choose_solver("auto", few.problem, 1e-8, 100, 0.0).why

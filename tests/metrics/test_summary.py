@@ -1,0 +1,114 @@
+"""Metrics of predictions are those of scikit-learn."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from sklearn import metrics
+
+from dask_dml.errors import DataError
+from dask_dml.metrics._summary import classification_metrics, regression_metrics
+
+
+def weights(rng, weighted):
+    return rng.uniform(0.1, 3.0, 60) if weighted else None
+
+
+def of_predictions(y, predicted, weight, average):
+    """Metrics of scikit-learn by our names."""
+    options = {"sample_weight": weight}
+    by_class = options | {"average": average, "zero_division": 0}
+    return {
+        "accuracy": metrics.accuracy_score(y, predicted, **options),
+        "balanced_accuracy": metrics.balanced_accuracy_score(y, predicted, **options),
+        "precision": metrics.precision_score(y, predicted, **by_class),
+        "recall": metrics.recall_score(y, predicted, **by_class),
+        "f1": metrics.f1_score(y, predicted, **by_class),
+    }
+
+
+@given(st.integers(0, 10_000), st.booleans())
+def test_two_classes(seed, weighted):
+    rng = np.random.default_rng(seed)
+    classes = np.array(["late", "on time"], dtype=object)
+    y = classes[np.r_[0, 1, rng.integers(0, 2, 58)]]
+    scores = np.round(rng.normal(0, 3, 60), 1)
+    weight = weights(rng, weighted)
+    found = classification_metrics(classes, y, scores, weight)
+    p = 1 / (1 + np.exp(-scores))
+    positive = y == "on time"
+    assert found == pytest.approx(
+        {
+            "n_rows": 60,
+            "log_loss": metrics.log_loss(positive, p, sample_weight=weight),
+            "brier": metrics.brier_score_loss(positive, p, sample_weight=weight),
+            "roc_auc": metrics.roc_auc_score(positive, scores, sample_weight=weight),
+            "average_precision": metrics.average_precision_score(
+                positive, scores, sample_weight=weight
+            ),
+            **of_predictions(positive, scores > 0, weight, average="binary"),
+        }
+    )
+
+
+@given(st.integers(0, 10_000), st.booleans())
+def test_several_classes(seed, weighted):
+    rng = np.random.default_rng(seed)
+    classes = np.array([2, 5, 7, 11])
+    y, scores, weight = rng.choice(classes, 60), rng.normal(0, 3, (60, 4)), weights(rng, weighted)
+    found = classification_metrics(classes, y, scores, weight)
+    p = np.exp(scores)
+    p /= p.sum(axis=1, keepdims=True)
+    hits = classes[scores.argmax(axis=1)]
+    assert found == pytest.approx(
+        {
+            "n_rows": 60,
+            "log_loss": metrics.log_loss(y, p, sample_weight=weight, labels=classes),
+            "brier": metrics.brier_score_loss(y, p, sample_weight=weight, labels=classes),
+            **of_predictions(y, hits, weight, average="macro"),
+        }
+    )
+
+
+@given(st.integers(0, 10_000), st.booleans())
+def test_numbers_far_from_zero(seed, weighted):
+    rng = np.random.default_rng(seed)
+    y = 1e6 + rng.normal(size=60)
+    predicted, weight = y + rng.normal(size=60), weights(rng, weighted)
+    found = regression_metrics(y, predicted, weight)
+    squared = metrics.mean_squared_error(y, predicted, sample_weight=weight)
+    assert found == pytest.approx(
+        {
+            "n_rows": 60,
+            "r2": metrics.r2_score(y, predicted, sample_weight=weight),
+            "rmse": np.sqrt(squared),
+            "mae": metrics.mean_absolute_error(y, predicted, sample_weight=weight),
+            "mape": metrics.mean_absolute_percentage_error(y, predicted, sample_weight=weight),
+            "poisson_deviance": metrics.mean_poisson_deviance(y, predicted, sample_weight=weight),
+            "gamma_deviance": metrics.mean_gamma_deviance(y, predicted, sample_weight=weight),
+        }
+    )
+
+
+def test_a_sure_and_wrong_score_has_a_finite_loss():
+    found = classification_metrics(np.array([0, 1]), np.array([0, 1]), np.array([800.0, 800.0]))
+    assert found["log_loss"] == 400.0
+
+
+def test_the_auc_of_one_class_is_nan():
+    found = classification_metrics(np.array([0, 1]), np.array([1, 1]), np.array([0.5, -0.5]))
+    assert np.isnan(found["roc_auc"])
+
+
+def test_the_r2_of_a_constant_is_nan():
+    found = regression_metrics(np.array([2.0, 2.0]), np.array([2.0, 1.0]))
+    assert np.isnan(found["r2"])
+    assert found["mae"] == 0.5
+
+
+@pytest.mark.parametrize(("classes", "y"), [([0, 1], [0, 2]), ([1, 2], [0, 1])])
+def test_a_label_that_the_model_does_not_know_is_named(classes, y):
+    with pytest.raises(DataError, match=r"y holds \[(2|0)\], which the model does not know"):
+        classification_metrics(np.array(classes), np.array(y), np.zeros(2))
