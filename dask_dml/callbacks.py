@@ -1,4 +1,4 @@
-"""The events of a fit. Each function in an estimator's ``callbacks`` is called with every event."""
+"""Events emitted during a fit. Every function in an estimator's ``callbacks`` receives them all."""
 
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted

@@ -18,11 +18,11 @@ from dask_dml._data.compute import fetch_workers
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 
-# A shell command for each kind of fault. It first waits for the worker to answer the request.
+# The shell command for each kind of fault. The initial sleep lets the worker reply to the request.
 _COMMANDS = {
     "kill": "sleep 0.1; kill -KILL {pid}",
     "stop": "sleep 0.1; kill -STOP {pid}; sleep {duration_s}; kill -CONT {pid}",
-    # Runs for 4 ms in 40 ms.
+    # The worker gets to run for 4 ms out of every 40 ms.
     "slow": (
         "for _ in $(seq {n_stops}); do "
         "kill -STOP {pid} && sleep 0.036 && kill -CONT {pid} && sleep 0.004 || exit; done"
@@ -34,41 +34,68 @@ KINDS = tuple(_COMMANDS)
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault that `Chaos` caused."""
+    """A fault injected by `Chaos`.
 
-    at_s: float  # time since the start of the schedule
-    kind: str  # one of `KINDS`
-    duration_s: float  # 0 for a kill
-    worker: str  # address; empty if the cluster had no worker at that time
+    Attributes
+    ----------
+    at_s : float
+        Seconds since the start of the schedule.
+    kind : {"kill", "stop", "slow"}
+        The kind of fault.
+    duration_s : float
+        Duration of the fault in seconds, or 0 for a kill.
+    worker : str
+        Address of the affected worker, or "" if the cluster had no workers at that time.
+
+    Examples
+    --------
+    >>> from dask_dml.chaos import Fault
+    >>> fault = Fault(at_s=1.5, kind="stop", duration_s=2.0, worker="tcp://10.0.0.2:40001")
+    >>> print(f"{fault.kind} from {fault.at_s} s to {fault.at_s + fault.duration_s} s")
+    stop from 1.5 s to 3.5 s
+    """
+
+    at_s: float
+    kind: str
+    duration_s: float
+    worker: str
 
 
 class Chaos:
-    """Disturbs the workers of a cluster while the block of a ``with`` statement runs.
+    """A context manager that injects random faults into the workers of a cluster.
 
     Parameters
     ----------
     client : distributed.Client
-        All users of its cluster are affected.
+        Client of the cluster. The faults affect everyone who uses that cluster.
     seed : int
-        Equal seeds give equal faults at equal times.
+        The same seed gives the same faults at the same times.
     length_s : float
-        All faults are over after this time.
+        Length of the schedule in seconds. All faults have ended by then.
     kinds : collection of {"kill", "stop", "slow"}
-        Kinds of fault to draw from. A stopped worker does nothing; a slow one runs a tenth of the
-        time.
+        Kinds of fault to draw from. A stopped worker is frozen, and a slow worker runs only a tenth
+        of the time.
     n_faults : int
+        Number of faults in the schedule.
 
     Attributes
     ----------
     faults : list of Fault
-        Faults so far.
+        The faults injected so far.
 
     Examples
     --------
+    >>> from distributed import Client
+    >>> from sklearn.datasets import make_classification
     >>> from dask_dml.chaos import Chaos
-    >>> with Chaos(client, seed=7) as chaos:  # doctest: +SKIP
-    ...     model.fit(X, y)
-    >>> chaos.faults  # doctest: +SKIP
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> X, y = make_classification(100_000, random_state=0)  # doctest: +SKIP
+    >>> client = Client(n_workers=2, threads_per_worker=1)  # doctest: +SKIP
+    >>> with Chaos(client, seed=7, length_s=5.0) as chaos:  # doctest: +SKIP
+    ...     while not chaos.is_over:
+    ...         model = LogisticRegression().fit(X, y)
+    >>> len(chaos.faults)  # doctest: +SKIP
+    3
     """
 
     def __init__(
@@ -129,21 +156,43 @@ class Chaos:
 
 
 def _disturb(kind: str, duration_s: float) -> None:
-    """Disturb this process, from a new process."""
+    """Inject a fault into the current process by sending it signals from a child process."""
     n_stops = int(duration_s / _SLOW_CYCLE_S)
     command = _COMMANDS[kind].format(pid=os.getpid(), duration_s=duration_s, n_stops=n_stops)
-    # The process may have ended before the command does, about which the shell would complain.
+    # stderr is discarded because the shell would complain if the worker exits before the command.
     subprocess.Popen(["/bin/sh", "-c", command], start_new_session=True, stderr=subprocess.DEVNULL)
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A job that was repeated during one schedule of faults."""
+    """The outcome of running a job repeatedly under one fault schedule; see `compare`.
+
+    Attributes
+    ----------
+    seed : int
+        Seed of the fault schedule.
+    seconds : float
+        Wall time of the trial.
+    n_runs : int
+        Number of times that the job ran.
+    is_same : bool
+        Whether every result was bit-for-bit identical to the result without faults.
+    faults : tuple of Fault
+        The faults that were injected.
+
+    Examples
+    --------
+    >>> from dask_dml.chaos import Fault, Trial
+    >>> kill = Fault(at_s=1.5, kind="kill", duration_s=0.0, worker="tcp://10.0.0.2:40001")
+    >>> trial = Trial(seed=0, seconds=10.9, n_runs=7, is_same=True, faults=(kill,))
+    >>> trial.is_same, [fault.kind for fault in trial.faults]
+    (True, ['kill'])
+    """
 
     seed: int
     seconds: float
     n_runs: int
-    is_same: bool  # whether every run gave the same bits as the undisturbed run
+    is_same: bool
     faults: tuple[Fault, ...]
 
 
@@ -154,21 +203,39 @@ def compare(
     length_s: float = 10.0,
     kinds: Collection[str] = KINDS,
 ) -> Iterator[Trial]:
-    """Run a job undisturbed, then during a schedule of faults for each seed.
+    """Check that a job gives the same result with and without faults.
+
+    The job runs once without faults, and then repeatedly under one fault schedule per seed.
 
     Parameters
     ----------
     job : callable
-        Called with the client. Return arrays, such as ``model.coef_``, not an estimator: results
-        are compared by `dask.tokenize.tokenize`.
+        Called with the client. It should return arrays, such as ``model.coef_``, rather than an
+        estimator, because results are compared with `dask.tokenize.tokenize`.
     client : distributed.Client
+        Client of the cluster into which faults are injected.
     seeds : iterable of int
+        One seed for each fault schedule.
     length_s, kinds
         See `Chaos`.
 
     Yields
     ------
     Trial
+        The outcome for each seed.
+
+    Examples
+    --------
+    >>> from distributed import Client
+    >>> from sklearn.datasets import make_classification
+    >>> from dask_dml.chaos import compare
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> def job(client):
+    ...     X, y = make_classification(100_000, random_state=0)
+    ...     return LogisticRegression().fit(X, y).coef_
+    >>> client = Client(n_workers=2, threads_per_worker=1)  # doctest: +SKIP
+    >>> [trial.is_same for trial in compare(job, client, seeds=[0], length_s=5.0)]  # doctest: +SKIP
+    [True]
     """
     expected = tokenize(job(client))
     for seed in seeds:

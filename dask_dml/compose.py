@@ -1,4 +1,4 @@
-"""Different transformers for different columns, for tables of any size."""
+"""Apply different transformers to different columns of a table of any size."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from dask_dml._base.set_output import in_container, names_out
 from dask_dml._data.columns.branches import (
     Features,
     has_integers,
-    has_other_values,
+    has_non_numeric_values,
     join_features,
     stack_codes,
     stack_frames,
 )
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.stand_ins import StandIn, make_summariser
+from dask_dml._data.columns.stand_ins import SurrogateSample, make_summariser
 from dask_dml._data.columns.summaries import sum_partitions
 from dask_dml._data.dask_collections import (
     FrameEncoding,
@@ -43,7 +43,7 @@ from dask_dml._data.io.file_schema import CsvOptions
 from dask_dml._data.io.read_frame import get_csv_options
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.sampling import choose_rows, rank_rows
-from dask_dml._monitoring.stages import followed
+from dask_dml._monitoring.stages import track_call
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._scalers import LazyTransformer, open_table
 
@@ -54,18 +54,18 @@ _SAMPLE_ROWS, _SAMPLE_VALUES = 1000, 2**18
 
 
 class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
-    """Give columns to different transformers, like scikit-learn's class of this name.
+    """Apply different transformers to different columns and concatenate their output.
 
-    Parameters and attributes are those of `sklearn.compose.ColumnTransformer`. For dask arrays and
-    DataFrames, files and datasets, the transformers have to be those of this package, alone or in
-    pipelines. Only columns that are used are read. Scalers, encoders, imputers, text vectorizers
-    and `TableVectorizer` learn in one shared pass; models such as `PCA` make passes of their own,
-    and so do later pipeline steps that cannot be fitted from the first step's summary. The density
-    for ``sparse_threshold`` is estimated from up to 1,000 random rows.
+    Parameters and attributes are the same as in `sklearn.compose.ColumnTransformer`. For Dask
+    arrays and DataFrames, files and datasets, the transformers must come from this package, alone
+    or in pipelines, and only the columns that are used are read. Scalers, encoders, imputers, text
+    vectorizers and `TableVectorizer` are fitted in one shared pass. Models such as `PCA` make their
+    own passes, and so do later pipeline steps that cannot be fitted from the first step's summary.
+    The density for ``sparse_threshold`` is estimated from up to 1,000 random rows.
 
-    If a transformer makes categories, such as `dask_dml.preprocessing.OneHotEncoder`, and none
-    makes a sparse matrix, the result has numbers and codes. Numbers then come before categories,
-    also in `get_feature_names_out`.
+    If a transformer outputs category codes, as `dask_dml.preprocessing.OneHotEncoder` does, and
+    none outputs a sparse matrix, the result keeps the codes. Numeric features then come before
+    one-hot features, both in the result and in `get_feature_names_out`.
 
     Examples
     --------
@@ -75,16 +75,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     >>> orders = pd.DataFrame({"country": ["NL", "DE"], "amount": [10.0, 30.0]})
     >>> encoding = OneHotEncoder(), ["country"]
     >>> columns = make_column_transformer(encoding, (StandardScaler(), ["amount"]))
-    >>> columns.fit_transform(orders).toarray()
-    array([[-1.,  0.,  1.],
-           [ 1.,  1.,  0.]])
+    >>> columns.fit_transform(orders).toarray().round(2).tolist()
+    [[-1.0, 0.0, 1.0], [1.0, 1.0, 0.0]]
     """
 
-    # Positions of the features in scikit-learn's order, if it is another one.
+    # The position of each output feature in scikit-learn's order, or None if it is not reordered.
     _order: NDArray[np.intp] | None = None
 
     def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
-        """Return the names of the features; numbers come before categories."""
+        """Return the output feature names; numeric features come before one-hot features."""
         names: NDArray[np.object_] = super().get_feature_names_out(input_features)
         return names if self._order is None else names[self._order]
 
@@ -92,7 +91,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _names_out(self) -> pd.Index[Any]:
         try:
             return names_out(self)
-        except AttributeError:  # a transformer such as `HashingVectorizer` has no names
+        except AttributeError:  # a transformer such as `HashingVectorizer` has no feature names
             features = self.output_indices_.values()
             ends = (each.stop if isinstance(each, slice) else each.max() + 1 for each in features)
             return pd.RangeIndex(max(ends))
@@ -107,10 +106,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return any(getattr(step, "_needs_counts", False) for step in steps)
 
     def _csv_options(self) -> CsvOptions:
-        own = super()._csv_options()
+        own_options = super()._csv_options()
         # A branch without columns is not fitted.
         used = self._iter(True, False, skip_drop=True, skip_empty_columns=True)
-        options = [own, *(get_csv_options(each) for _, each, *_ in used)]
+        options = [own_options, *(get_csv_options(each) for _, each, *_ in used)]
         return CsvOptions(
             as_text=[name for each in options for name in each.as_text],
             known_decimals={n: mark for each in options for n, mark in each.known_decimals.items()},
@@ -123,15 +122,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         ]
 
     def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
-        """Check the transformers and choose their columns, as scikit-learn's fit does."""
+        """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does."""
         self._validate_params()
         self._validate_transformers()
         for name, transformer in self._named_branches():
             if (foreign := next(_foreign_steps(transformer), None)) is not None:
                 raise IncompatibleError(
-                    f"{type(foreign).__name__}, in the branch {name!r}, cannot learn dask data "
-                    "within a ColumnTransformer: use a transformer of dask_dml, such as "
-                    "dask_dml.preprocessing.BlockTransformer for a function of your own"
+                    f"{type(foreign).__name__}, in the branch {name!r}, cannot be fitted on Dask "
+                    "data within a ColumnTransformer: use a transformer from dask_dml, such as "
+                    "dask_dml.preprocessing.BlockTransformer for a custom function"
                 )
         validate_data(self, table.source, skip_check_array=True)
         self._validate_column_callables(table.source)
@@ -149,11 +148,11 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return branches
 
     def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
-        """Return the branches that make features, each with its columns of a table."""
+        """Return the branches that produce features, each with its input columns of ``table``."""
         frame, names = table.frame, table.columns
         if not table.is_raw:
             frame = frame.map_partitions(
-                as_frame, table.form, names, meta=table.source, enforce_metadata=False
+                as_frame, table.converter, names, meta=table.source, enforce_metadata=False
             )
         if fitted:
             frame = self._select(frame)
@@ -168,14 +167,17 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         frame = frame[[*names[sorted({j for name, *_ in chosen for j in indices[name]})]]]
         branches = []
         for name, transformer, given, weight in chosen:
-            columns, known = names[indices[name]], None
-            if isinstance(table.stand_in, StandIn) and not fitted:
-                known = table.stand_in.iloc[:, indices[name]]
-                known.targets = {}  # their folds were assigned from a different set of columns
-            # Dask would read the source once for each branch if it saw these selections.
-            own = map_partitions(partial(_take, columns), frame, table.lengths)
-            dtype = float_type(own.dtypes)
-            rows = FrameEncoding(own, unchanged, columns, dtype, np.nan, table.lengths, known)
+            columns, surrogate = names[indices[name]], None
+            if isinstance(table.surrogate, SurrogateSample) and not fitted:
+                surrogate = table.surrogate.iloc[:, indices[name]]
+                surrogate.targets = {}  # their folds were assigned using other columns
+            # The selection is hidden from Dask's optimizer, which would otherwise push it down and
+            # read the source once per branch.
+            selection = map_partitions(partial(_take, columns), frame, table.lengths)
+            dtype = float_type(selection.dtypes)
+            rows = FrameEncoding(
+                selection, unchanged, columns, dtype, np.nan, table.lengths, surrogate
+            )
             branches.append(_Branch(name, transformer, rows, np.isscalar(given), weight, frame))
         return branches
 
@@ -183,17 +185,17 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return _shared_summariser(self._open_branches(table))
 
     def _with_summary(self, table: FrameEncoding, summary: Any, later: Sequence[Any] = ()) -> Any:
-        return replace(table, lengths=summary.lengths, stand_in=summary)
+        return replace(table, lengths=summary.lengths, surrogate=summary)
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
         self._fit_transform_table(table, y)
         return table
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
-        branches, y = self._open_branches(table), self._find_target(table, y)
-        summary = table.stand_in if isinstance(table.stand_in, _Summary) else None
+        branches, y = self._open_branches(table), self._get_target(table, y)
+        summary = table.surrogate if isinstance(table.surrogate, _Summary) else None
         if summary is None and (summarise := _shared_summariser(branches)):
-            with followed(self) as call:
+            with track_call(self) as call:
                 call.begin("learning the columns")
                 summary = sum_partitions(summarise, branches[0].shared, y)
             table = replace(table, lengths=summary.lengths)
@@ -228,7 +230,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return join_features(features, table, self._names_out, layout)
 
     def _select(self, frame: Any) -> Any:
-        """Select the columns that are used, in any order."""
+        """Select the columns that the fitted transformers use; X may have them in any order."""
         if not hasattr(self, "feature_names_in_"):
             return super()._select(frame)
         used = {
@@ -250,7 +252,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self.sparse_output_ = bool(density < self.sparse_threshold)
 
     def _record_output_indices(self, Xs: Any) -> None:
-        """Note where the features of each transformer are, with numbers before categories."""
+        """Record each transformer's output indices, with numeric features before one-hot ones."""
         super()._record_output_indices(Xs)
         self._choose_sparsity(Xs)
         self._order = None
@@ -258,9 +260,9 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             return
         is_code = [np.arange(X.shape[1]) >= getattr(X, "numbers", X).shape[1] for X in Xs]
         self._order = np.argsort(np.concatenate(is_code), kind="stable")
-        place = np.argsort(self._order)
+        positions = np.argsort(self._order)
         for name, columns in self.output_indices_.items():
-            at = place[columns]
+            at = positions[columns]
             start, stop = (int(at.min()), int(at.max()) + 1) if len(at) else (0, 0)
             self.output_indices_[name] = slice(start, stop) if stop - start == len(at) else at
 
@@ -269,13 +271,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             block = stack_codes(Xs)
             return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
         frames = [*filter(is_frame, Xs)]
-        if not self.sparse_output_ and any(has_other_values(X) or has_integers(X) for X in frames):
+        if not self.sparse_output_ and any(
+            has_non_numeric_values(X) or has_integers(X) for X in frames
+        ):
             return stack_frames(Xs, frames[0].index, self._names_out)
         Xs = [X.to_csr() if isinstance(X, CategoricalBlock) else X for X in Xs]
         return super()._hstack(Xs, n_samples=n_samples)
 
     def _state(self) -> dict[str, Any]:
-        """Return the state, with the columns that selectors have found in place of these."""
+        """Return the state to save, with column selectors replaced by the columns they chose."""
         state = super()._state()
         if "transformers_" in state:
             state["transformers"] = [
@@ -288,39 +292,41 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
 
 class _Branch(NamedTuple):
-    """A transformer and its input, a subset of the columns of the ``shared`` dask DataFrame."""
+    """A transformer and its input, a subset of the columns of the ``shared`` Dask DataFrame."""
 
     name: str
     transformer: Any
     table: FrameEncoding
-    is_scalar: bool  # the transformer takes a Series
+    is_scalar: bool  # the column was given as a scalar, so the transformer takes a Series
     weight: float | None
     shared: Any
 
     def summariser(self) -> Any:
-        """Return the function that summarises partitions for the first step, if it needs one."""
+        """Return the function that summarises a partition for the first step, if it needs one."""
         first, *later = _steps(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
-            open_table(self._input)  # refuses a Series
+            open_table(self._input)  # raises, since this step needs 2D input
         return first._summariser(self.table, later) if hasattr(first, "_summariser") else None
 
     @property
-    def keeps_stand_in(self) -> bool:
-        """Whether later steps may learn from a summary that the first step does not need."""
+    def keeps_surrogate(self) -> bool:
+        """Whether a summary would be useful to later steps, even if the first step needs none."""
         first, *_ = _steps(self.transformer) or [None]
         is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
-        is_known = self.table.stand_in is not None or isinstance(first, ColumnTransformer)
-        return is_passed_on and not (is_known or has_other_values(self.table.source))
+        is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)
+        return is_passed_on and not (is_known or has_non_numeric_values(self.table.source))
 
     def fit_transform(self, summary: Any, y: Any) -> Features:
-        """Fit the steps in turn, the first one to a ``summary`` of its columns if there is one."""
+        """Fit and apply the steps in turn; the first is fitted from ``summary`` if one is given."""
         steps, table = _steps(self.transformer), self.table
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
         elif summary is not None:
-            table = replace(table, stand_in=StandIn.of_summary(summary, table.source, False))
+            table = replace(
+                table, surrogate=SurrogateSample.of_summary(summary, table.source, False)
+            )
         if _passes_through(self.transformer):
-            return Features(table.frame, unchanged, table.source, table.stand_in).weighted(
+            return Features(table.frame, unchanged, table.source, table.surrogate).weighted(
                 self.weight
             )
         is_opened = summary is not None or isinstance(steps[0], LazyTransformer)
@@ -328,7 +334,7 @@ class _Branch(NamedTuple):
         for step in steps:
             is_combined = hasattr(step, "fit_transform")
             X = step.fit_transform(X, y) if is_combined else step.fit(X, y).transform(X)
-            if isinstance(step, LazyTransformer):  # in memory, too, the next step gets a frame
+            if isinstance(step, LazyTransformer):  # pass on a DataFrame, as for in-memory data
                 X = in_container(X, table.frame, step)
         return self._features(X, X.shape[1])
 
@@ -342,7 +348,7 @@ class _Branch(NamedTuple):
         )
 
     def transform_rows(self, rows: pd.DataFrame) -> Any:
-        """Apply the fitted transformer to rows in memory."""
+        """Apply the fitted transformer to in-memory rows."""
         return _transform_part(self.transformer, self.is_scalar, None, rows[self.table.columns])
 
     @property
@@ -356,8 +362,8 @@ class _Branch(NamedTuple):
             return Features.of_result(result, is_sparse).weighted(self.weight)
         # The transformer does not support lazy data, so it is applied to each partition.
         meta = np.empty((0, n_features))
-        form = partial(_transform_part, self.transformer, self.is_scalar, meta)
-        return Features(self.table.frame, form, meta).weighted(self.weight)
+        converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
+        return Features(self.table.frame, converter, meta).weighted(self.weight)
 
 
 def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
@@ -370,7 +376,7 @@ def _transform_part(transformer: Any, is_scalar: bool, meta: Any, part: pd.DataF
 
 @dataclass(frozen=True)
 class _Summary:
-    """Summaries of some partitions for the branches, and a random sample of their rows."""
+    """One summary per branch and a random sample of the rows, for one or more partitions."""
 
     lengths: tuple[int, ...]
     branches: dict[str, Any]
@@ -382,7 +388,7 @@ class _Summary:
         rows = _draw_rows(ranks, self.sample.shape[1])
         return _Summary(
             self.lengths + other.lengths,
-            {name: own + other.branches[name] for name, own in self.branches.items()},
+            {name: summary + other.branches[name] for name, summary in self.branches.items()},
             ranks[rows],
             pd.concat([self.sample, other.sample]).iloc[rows],
         )
@@ -393,7 +399,7 @@ def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
 
 
 def _shared_summariser(branches: Sequence[_Branch]) -> Any:
-    """Return the function that summarises a partition for all branches, if any needs that."""
+    """Return one function that summarises a partition for all branches; None if none needs it."""
     needed = [branch.summariser() for branch in branches]
     if not any(needed):
         return None
@@ -401,7 +407,7 @@ def _shared_summariser(branches: Sequence[_Branch]) -> Any:
     for branch, summarise in zip(branches, needed, strict=True):
         if summarise is not None:
             tasks[branch.name] = summarise, branch.table.columns, _needs_target(branch.transformer)
-        elif branch.keeps_stand_in:
+        elif branch.keeps_surrogate:
             tasks[branch.name] = make_summariser(branch.table, False), branch.table.columns, False
     return partial(_summarise, tasks)
 
@@ -417,7 +423,7 @@ def _summarise(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -
 
 
 def _steps(transformer: Any) -> list[Any]:
-    """Return the steps of a pipeline, with those of pipelines in it, or the transformer."""
+    """Flatten a transformer or a (nested) pipeline into a list of steps."""
     if isinstance(transformer, Pipeline):
         return [step for _, each in transformer.steps for step in _steps(each)]
     return [] if transformer is None or isinstance(transformer, str) else [transformer]
@@ -436,7 +442,7 @@ def _needs_target(transformer: Any) -> bool:
 
 
 def _foreign_steps(transformer: Any) -> Iterator[Any]:
-    """Yield the steps of other libraries, which would compute all rows at once."""
+    """Yield the steps that come from other libraries and would load all rows into memory."""
     for step in _steps(transformer):
         if isinstance(step, ColumnTransformer):
             for _, each in step._named_branches():
@@ -446,7 +452,7 @@ def _foreign_steps(transformer: Any) -> Iterator[Any]:
 
 
 def _have_codes(Xs: Any) -> bool:
-    """Whether some blocks have codes, and no other transformer made a sparse matrix."""
+    """Whether some blocks contain category codes and none is a sparse matrix."""
     has_codes = any(isinstance(X, CategoricalBlock) and X.sizes for X in Xs)
     return has_codes and not any(map(issparse, Xs))
 
@@ -459,34 +465,53 @@ def _values_per_row(X: Any) -> float:
 
 
 def make_column_transformer(*transformers: Any, **options: Any) -> ColumnTransformer:
-    """Make a `ColumnTransformer` of pairs of a transformer and its columns.
+    """Construct a `ColumnTransformer` from (transformer, columns) pairs.
 
     Parameters
     ----------
     *transformers : tuple of (transformer, columns)
-        Transformers are named after their classes.
+        Each transformer is named after its class.
     **options
         Other parameters of `ColumnTransformer`.
 
     Returns
     -------
     ColumnTransformer
+
+    Examples
+    --------
+    >>> import pandas as pd
+    >>> from dask_dml.compose import make_column_transformer
+    >>> from dask_dml.preprocessing import StandardScaler
+    >>> orders = pd.DataFrame({"amount": [10.0, 30.0], "weight": [1.5, 2.5]})
+    >>> columns = make_column_transformer((StandardScaler(), ["amount"]), remainder="passthrough")
+    >>> columns.fit(orders).get_feature_names_out().tolist()
+    ['standardscaler__amount', 'remainder__weight']
     """
     made = sklearn.compose.make_column_transformer(*transformers, **options)
     return ColumnTransformer(**made.get_params(deep=False))
 
 
 class make_column_selector(sklearn.compose.make_column_selector):  # noqa: N801
-    """Select columns by their types or names, like scikit-learn's class of this name.
+    """Create a callable that selects columns by dtype or name, for use in `ColumnTransformer`.
 
-    Parameters are those of `sklearn.compose.make_column_selector`. Types of dask DataFrames are
-    known without reading them.
+    Parameters are the same as in `sklearn.compose.make_column_selector`. The columns of a Dask
+    DataFrame are selected from its metadata, without reading any data.
+
+    Examples
+    --------
+    >>> import dask.dataframe as dd
+    >>> import pandas as pd
+    >>> from dask_dml.compose import make_column_selector
+    >>> orders = pd.DataFrame({"country": ["NL", "DE"], "amount": [10.0, 30.0]})
+    >>> make_column_selector(dtype_include="number")(dd.from_pandas(orders, npartitions=2))
+    ['amount']
     """
 
     def __call__(self, df: Any) -> list[Any]:
-        """Return the names of the selected columns of a DataFrame of pandas or Dask."""
-        found: list[Any] = super().__call__(df._meta if is_dask_frame(df) else df)
-        return found
+        """Return the names of the selected columns of a pandas or Dask DataFrame."""
+        names: list[Any] = super().__call__(df._meta if is_dask_frame(df) else df)
+        return names
 
 
 def __dir__() -> list[str]:

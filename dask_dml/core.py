@@ -1,7 +1,7 @@
-"""Public names for models of one's own, which run like those of this package."""
+"""Building blocks for custom estimators that run on the same engine as the built-in ones."""
 
 from dask_dml._base.estimator import Estimator, RunParameters, ask, train
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Block, Query, Step, SumRecord
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, Solver, State, check_convergence
 from dask_dml._utils.param_validation import with_parameters
@@ -10,6 +10,7 @@ __all__ = [
     "CONVERGED",
     "MAX_ITER",
     "Block",
+    "DataSummary",
     "Estimator",
     "Query",
     "RunParameters",
@@ -17,7 +18,6 @@ __all__ = [
     "State",
     "Step",
     "SumRecord",
-    "Survey",
     "ask",
     "check_convergence",
     "train",

@@ -1,25 +1,26 @@
-"""The package's own exceptions.
+"""Exceptions raised by dask_dml.
 
-All are subclasses of `DaskDMLError`. Most also derive from the built-in exception that people
-already catch for the same mistake::
+All of them are subclasses of `DaskDMLError`. Most also derive from the built-in exception that
+users would already catch for the same mistake::
 
     DaskDMLError
     ├── DataError (ValueError)            values or shapes that cannot be fitted
-    ├── IncompatibleError (ValueError)    arguments that do not go together; no data was read
-    ├── IngestError (ValueError)          a source that cannot become a dataset
+    ├── IncompatibleError (ValueError)    incompatible arguments; no data was read
+    ├── IngestError (ValueError)          a source that cannot be converted to a dataset
     ├── StoreError                        a Zarr store that cannot be used
     │   ├── StoreExistsError (FileExistsError)
-    │   ├── StoreFormatError (ValueError)     missing, foreign, half-written or of another version
-    │   │   └── StoreVersionError             of another version
+    │   ├── StoreFormatError (ValueError)     missing, incomplete or not written by dask_dml
+    │   │   └── StoreVersionError             written in another format version
     │   └── CorruptChunkError (OSError)       a chunk that changed after it was written
+    ├── ModelError (OSError)              a pretrained model that cannot be loaded
     ├── ClusterError (RuntimeError)       a cluster that cannot run a fit
     │   ├── NoWorkersError
     │   ├── WorkerPackageError
-    │   ├── WireError                    a port that is blocked, or no message broker
+    │   ├── TransportError                a blocked port, or no message broker
     │   └── PreconditionerLostError       a column block's Hessian was lost with its worker
     ├── StaleRunError (RuntimeError)      a message from another run
-    ├── MessageError (ValueError)         a message that is cut, damaged or not ours
-    └── FitError (RuntimeError)           a fit that started and could not finish
+    ├── MessageError (ValueError)         a truncated, corrupt or unrecognised message
+    └── FitError (RuntimeError)           a fit that started but could not finish
 """
 
 from __future__ import annotations
@@ -41,99 +42,277 @@ __all__ = [
     "StoreExistsError",
     "StoreFormatError",
     "StoreVersionError",
-    "WireError",
+    "TransportError",
     "WorkerPackageError",
 ]
 
-# Exceptions of code that reads content with the right checksums, which another program wrote.
-ODD_CONTENT = (
+# The exceptions that parsing can raise when content has valid checksums but is malformed, because
+# another program wrote it.
+MALFORMED_CONTENT_ERRORS = (
     ArithmeticError, AttributeError, LookupError, MemoryError, RecursionError, TypeError,
     ValueError,
 )  # fmt: skip
 
 
 class DaskDMLError(Exception):
-    """Base of all exceptions of dask_dml."""
+    """Base class of all dask_dml exceptions.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import DaskDMLError
+    >>> from dask_dml.linear_model import Ridge
+    >>> try:
+    ...     Ridge().fit([[0.0], [1.0]], [0.0, float("nan")])
+    ... except DaskDMLError as error:
+    ...     print(type(error).__name__)
+    DataError
+    """
 
 
 class DataError(DaskDMLError, ValueError):
-    """Values or shapes that cannot be fitted: NaN, one class, mismatched lengths."""
+    """The data cannot be fitted, for example because of NaN, a single class or unequal lengths.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import DataError
+    >>> from dask_dml.linear_model import Ridge
+    >>> try:
+    ...     Ridge().fit([[0.0], [1.0]], [0.0, float("nan")])
+    ... except DataError as error:
+    ...     print(error)
+    Input y contains NaN in 1 of 2 rows, first at row 1: ...
+    """
 
 
 class IncompatibleError(DaskDMLError, ValueError, NotImplementedError):
-    """Two arguments that do not go together, such as a solver and a penalty."""
+    """Two arguments are incompatible, such as a solver and a penalty that it does not support.
+
+    Examples
+    --------
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import IncompatibleError
+    >>> try:
+    ...     dml.open_dataset("local.zarr", storage_options={"anon": True})
+    ... except IncompatibleError as error:
+    ...     print(error)
+    storage_options are for URLs such as s3://bucket/name.zarr, ...
+    """
 
 
 class IngestError(DaskDMLError, ValueError):
-    """A source that cannot become a dataset: unreadable, truncated, not numeric."""
+    """A source cannot be converted to a dataset, as it is unreadable, truncated or not numeric.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import IngestError
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     try:
+    ...         dml.ingest(f"{folder}/missing.csv", f"{folder}/data.zarr", target="y")
+    ...     except IngestError:
+    ...         print("cannot read the source")
+    cannot read the source
+    """
 
 
 class StoreError(DaskDMLError):
-    """A Zarr store that cannot be used."""
+    """A Zarr store cannot be used.
+
+    Examples
+    --------
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import StoreError
+    >>> try:
+    ...     dml.open_dataset(42)
+    ... except StoreError as error:
+    ...     print(error)
+    a store is a path, a URL or a zarr store, found int
+    """
 
 
 class StoreExistsError(StoreError, FileExistsError):
-    """A store that would be overwritten."""
+    """Writing would overwrite an existing store or other files.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import StoreExistsError
+    >>> X, y = np.eye(2), np.array([0, 1])
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     dataset = dml.write_dataset(f"{folder}/data.zarr", X, y)
+    ...     try:
+    ...         dml.write_dataset(f"{folder}/data.zarr", X, y)
+    ...     except StoreExistsError:
+    ...         print("pass overwrite=True to replace it")
+    pass overwrite=True to replace it
+    """
 
 
 class StoreFormatError(StoreError, ValueError):
-    """A store that is missing, foreign, half-written or of another version."""
+    """A store is missing, incomplete, not written by dask_dml, or in another format version.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import StoreFormatError
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     try:
+    ...         dml.open_dataset(f"{folder}/missing.zarr")
+    ...     except StoreFormatError as error:
+    ...         print(error)
+    there is nothing at ...missing.zarr
+    """
 
 
 class StoreVersionError(StoreFormatError):
-    """A store of another version, which this version cannot read."""
+    """A store was written in a format version that this version of dask_dml cannot read.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import StoreFormatError, StoreVersionError
+    >>> issubclass(StoreVersionError, StoreFormatError)
+    True
+    """
 
 
 class CorruptChunkError(StoreError, OSError):
-    """A chunk that changed after it was written."""
+    """A chunk of a store is missing, or has changed since it was written.
+
+    Examples
+    --------
+    >>> import pathlib
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> from dask_dml.errors import CorruptChunkError
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     dataset = dml.write_dataset(f"{folder}/data.zarr", np.eye(2), np.array([0, 1]))
+    ...     pathlib.Path(folder, "data.zarr/X/c/0/0").unlink()
+    ...     try:
+    ...         dataset.X.compute()
+    ...     except CorruptChunkError:
+    ...         print("restore the store from a backup")
+    restore the store from a backup
+    """
 
 
 class ModelError(DaskDMLError, OSError):
-    """A pretrained model that cannot be found, downloaded or read."""
+    """A pretrained model cannot be found, downloaded or read.
+
+    Examples
+    --------
+    It is an `OSError`, so existing handlers for file and network errors also catch it:
+
+    >>> from dask_dml.errors import ModelError
+    >>> issubclass(ModelError, OSError)
+    True
+    """
 
 
 class ClusterError(DaskDMLError, RuntimeError):
-    """A cluster that cannot run a fit."""
+    """The cluster cannot run a fit.
+
+    Examples
+    --------
+    Catch it to handle all problems with the cluster in one place:
+
+    >>> from dask_dml.errors import ClusterError, NoWorkersError, TransportError
+    >>> issubclass(NoWorkersError, ClusterError), issubclass(TransportError, ClusterError)
+    (True, True)
+    """
 
 
 class NoWorkersError(ClusterError):
-    """A cluster without workers, or without workers of an owner."""
+    """The cluster has no usable workers, or none that belong to a required party.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import ClusterError, NoWorkersError
+    >>> issubclass(NoWorkersError, ClusterError)
+    True
+    """
 
 
 class WorkerPackageError(ClusterError):
-    """Workers without dask_dml, or with another version of it."""
+    """Some workers do not have dask_dml installed, or have a different version of it.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import ClusterError, WorkerPackageError
+    >>> issubclass(WorkerPackageError, ClusterError)
+    True
+    """
 
 
-class WireError(ClusterError):
-    """Processes cannot reach each other: a port is blocked, or there is no message broker."""
+class TransportError(ClusterError):
+    """Processes cannot reach each other: a port is blocked, or there is no message broker.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import ClusterError, TransportError
+    >>> issubclass(TransportError, ClusterError)
+    True
+    """
 
 
 class PreconditionerLostError(ClusterError):
-    """The Hessian of a column block was lost with its worker, and must be computed again."""
+    """The Hessian of a column block was lost with its worker, and must be computed again.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import ClusterError, PreconditionerLostError
+    >>> issubclass(PreconditionerLostError, ClusterError)
+    True
+    """
 
 
 class StaleRunError(DaskDMLError, RuntimeError):
-    """A message from a run that has ended, or from another run than the receiver's."""
+    """A message belongs to a run that has ended, or to a different run than the receiver's.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import StaleRunError
+    >>> issubclass(StaleRunError, RuntimeError)
+    True
+    """
 
 
 class MessageError(DaskDMLError, ValueError):
-    """A message between processes that is cut, damaged, or not from dask_dml."""
+    """A message between processes is truncated or corrupt, or was not sent by dask_dml.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import MessageError
+    >>> issubclass(MessageError, ValueError)
+    True
+    """
 
 
 class FitError(DaskDMLError, RuntimeError):
-    """A fit that started and could not finish.
+    """A fit started but could not finish.
 
     Attributes
     ----------
     run : str
         Identifier of the run.
     round : int
-        Number of the round that failed, as in ``history_``; -1 for the survey before the first
-        round, and for sums after the last one.
+        Index of the round that failed, as in ``history_``. It is -1 for the data summary before
+        the first round, and for any pass over the data after the last round.
     blocks : tuple of int
-        Blocks without a result.
+        Blocks that produced no result.
     worker : str or None
-        Address of the worker that failed, if it is known.
+        Address of the worker that failed, if known.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import FitError
+    >>> error = FitError("block 4 failed", run="a1b2", round=7, blocks=(4,))
+    >>> str(error), error.round, error.blocks
+    ('block 4 failed', 7, (4,))
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Missing values in tables and matrices of any size."""
+"""Imputation of missing values in tables and matrices of any size."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import sklearn.impute
 
-from dask_dml._data.columns.stand_ins import StandIn
+from dask_dml._data.columns.stand_ins import SurrogateSample
 from dask_dml._data.dtypes import check_numeric, float_type
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing._scalers import LazyTransformer, plain_text
@@ -17,40 +17,49 @@ __all__ = ["SimpleImputer"]
 
 
 class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
-    """Fill missing values with one value for each column, like scikit-learn's class of this name.
+    """Replace missing values with a per-column statistic, such as the mean, or with a constant.
 
-    Parameters and attributes are those of `sklearn.impute.SimpleImputer`. Dask arrays and
-    DataFrames, files and datasets are read once, partition by partition, and transformed lazily.
+    Parameters and attributes are the same as in `sklearn.impute.SimpleImputer`. Dask arrays and
+    DataFrames, files and datasets are fitted in one pass and transformed lazily.
 
-    Their medians are those of a random sample, as exact as the quantiles of
-    `dask_dml.preprocessing.RobustScaler`. The most frequent value is exact for columns with up to
-    50,000 distinct values.
+    For such input, the median is estimated from a random sample; see
+    `dask_dml.preprocessing.RobustScaler` for the accuracy. The most frequent value is exact for
+    columns with up to 50,000 distinct values.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> import numpy as np
+    >>> from dask_dml.impute import SimpleImputer
+    >>> X = da.from_array([[1.0], [np.nan], [3.0]], chunks=2)
+    >>> SimpleImputer().fit_transform(X).compute().round(2).tolist()
+    [[1.0], [2.0], [3.0]]
     """
 
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
         return bool(self.strategy == "most_frequent")
 
-    def _fit_stand_in(self, X: StandIn) -> None:
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
         if callable(self.strategy) or not pd.isna(self.missing_values):
             argument = "strategy" if callable(self.strategy) else "missing_values"
             raise IncompatibleError(
-                f"SimpleImputer({argument}={getattr(self, argument)!r}) is for data in this "
-                "process: for dask data, use the strategy 'mean', 'median', 'most_frequent' or "
-                "'constant', and replace non-NA values that mark missing ones by NaN"
+                f"SimpleImputer({argument}={getattr(self, argument)!r}) is only supported for "
+                "in-memory data: for Dask data, use the strategy 'mean', 'median', 'most_frequent' "
+                "or 'constant', and replace other missing-value markers with NaN"
             )
-        super()._fit_stand_in(X.counted)
+        super()._fit_surrogate(X.counted)
         known = np.flatnonzero(X.counted.notna().any())
         if self.strategy == "mean":
             self.statistics_[known] = X.moments()[1][known]
         elif self.strategy == "median":
-            drawn = X.drawn.to_numpy(np.float64)[:, known]
-            self.statistics_[known] = np.nanmedian(drawn, axis=0)
+            sample = X.sampled_rows.to_numpy(np.float64)[:, known]
+            self.statistics_[known] = np.nanmedian(sample, axis=0)
         elif self.strategy == "most_frequent":
             for j in known:
                 self.statistics_[j] = X.totals(j).drop(np.nan, errors="ignore").idxmax()
 
-    def _is_affine(self, X: StandIn) -> bool:
+    def _is_affine(self, X: SurrogateSample) -> bool:
         return bool(pd.isna(self.missing_values))
 
     def _check_types(self, source: pd.DataFrame) -> None:
@@ -60,12 +69,12 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     def _validate_input(self, X: Any, in_fit: bool) -> Any:
         X = plain_text(X)
         if hasattr(X, "iloc") and not in_fit and self._fit_dtype.kind == "f":
-            X = X.astype(float_type(X.dtypes))  # a partition may have integers
+            X = X.astype(float_type(X.dtypes))  # a partition without NaN may have an integer dtype
         return super()._validate_input(X, in_fit)
 
-    def _transform_none(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: Any) -> Any:
         is_float = self._fit_dtype.kind == "f"
-        return super()._transform_none(dtype if is_float else self._fit_dtype)
+        return super()._empty_output(dtype if is_float else self._fit_dtype)
 
     @property
     def _sources(self) -> list[int]:

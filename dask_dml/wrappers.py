@@ -1,4 +1,4 @@
-"""Any estimator of scikit-learn on rows of any size: it predicts and learns block by block."""
+"""Meta-estimators that let any scikit-learn estimator predict or train block by block."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from dask_dml._data.dask_collections import (
     open_blocks,
 )
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.io.read_frame import are_table_files, open_for
+from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.local_executor import LocalExecutor
@@ -56,33 +56,33 @@ __all__ = ["Incremental", "ParallelPostFit"]
 
 
 def _by_blocks(name: str, result: str) -> Any:
-    """Make a method that applies the one of the wrapped estimator to each block of rows."""
+    """Create a method that calls the wrapped estimator's method ``name`` on each block of rows."""
 
     def method(self: ParallelPostFit, X: Any) -> Any:
         return self._map(name, X)
 
     method.__name__, method.__qualname__ = name, f"ParallelPostFit.{name}"
-    method.__doc__ = f"Return {result}, block by block and lazy for lazy rows."
+    method.__doc__ = f"Return {result}, computed block by block and lazily if X is lazy."
     return available_if(lambda self: hasattr(self._model, name))(method)
 
 
 @with_parameters
 class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
-    """Lets any fitted estimator predict and transform rows of any size, block by block.
+    """Meta-estimator for parallel, block-wise prediction and transformation with any estimator.
 
-    Each worker gets the model once. The estimator may be fitted already, or `fit` fits it, like a
-    step of a pipeline, to rows that fit into the memory of this process. Its fitted attributes are
-    attributes of this object too.
+    The model is sent to each worker once. The estimator may already be fitted. Otherwise `fit`
+    trains it locally, for example as a pipeline step, on data that fits in memory. Its fitted
+    attributes are also available on the wrapper.
 
     Parameters
     ----------
-    estimator : estimator of scikit-learn, or another one like these
-        It takes matrices if the rows are an array, and parts of the frame if they are a frame.
+    estimator : scikit-learn compatible estimator
+        It receives matrices if X is an array, and partitions if X is a DataFrame.
     scoring : str, callable or None
-        Metric of `score`, as in scikit-learn; None is the estimator's own `score`.
+        The metric for `score`, as in scikit-learn. None uses the estimator's own `score` method.
     predict_meta, predict_proba_meta, transform_meta : array or DataFrame, optional
-        Something like the results of these methods. Without it, their type is inferred from a
-        made-up row or, if the estimator rejects that, by computing the first block.
+        An example of the output of each method. By default, the output type is inferred from a
+        dummy row or, if the estimator rejects that, by computing the first block.
 
     Examples
     --------
@@ -90,8 +90,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     >>> from dask_dml.wrappers import ParallelPostFit
     >>> from sklearn.tree import DecisionTreeClassifier
     >>> model = ParallelPostFit(DecisionTreeClassifier()).fit([[0.0], [1.0]], ["no", "yes"])
-    >>> model.predict(da.ones((4, 1), chunks=2)).compute()
-    array(['yes', 'yes', 'yes', 'yes'], dtype='<U3')
+    >>> model.predict(da.ones((4, 1), chunks=2)).compute().tolist()
+    ['yes', 'yes', 'yes', 'yes']
     """
 
     estimator: Any = field(default=None, kw_only=False)
@@ -100,20 +100,20 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     predict_proba_meta: Any = None
     transform_meta: Any = None
 
-    predict = _by_blocks("predict", "the predictions for rows")
-    predict_proba = _by_blocks("predict_proba", "the probabilities of the classes for rows")
-    predict_log_proba = _by_blocks("predict_log_proba", "the logarithms of the probabilities")
-    decision_function = _by_blocks("decision_function", "the scores of rows")
-    transform = _by_blocks("transform", "transformed rows")
+    predict = _by_blocks("predict", "the predictions")
+    predict_proba = _by_blocks("predict_proba", "the class probabilities")
+    predict_log_proba = _by_blocks("predict_log_proba", "the class log-probabilities")
+    decision_function = _by_blocks("decision_function", "the decision scores")
+    transform = _by_blocks("transform", "the transformed data")
 
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
-        """Fit the estimator in this process, to which lazy rows are brought.
+        """Fit the estimator locally, after loading lazy input into memory.
 
         Parameters
         ----------
         X, y : see the estimator
         **options
-            Further arguments of its `fit`.
+            Further arguments for the estimator's `fit`.
         """
         rows, names = _open_rows(X, y), _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
@@ -123,10 +123,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
-        """Compute the score that `scoring` names, or else the estimator's own.
+        """Compute the metric given by `scoring`, or else the estimator's own score.
 
-        Metrics get predictions that are made block by block. A custom `score` method, or a function
-        of the estimator, X and y, gets all rows in memory.
+        Metrics are computed from block-wise predictions. For a custom `score` method, or a callable
+        ``scorer(estimator, X, y)``, all data is loaded into memory.
 
         Parameters
         ----------
@@ -145,7 +145,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return scorer(model, as_standard(X, names), y, **dict(zip(weights, given, strict=True)))
 
     def set_output(self, *, transform: Any = None) -> Self:
-        """Choose the container of transformed rows, as in scikit-learn."""
+        """Set the output container of `transform`, as in scikit-learn."""
         for model in (self.estimator, self._model):
             _safe_set_output(model, transform=transform)
         return self
@@ -154,17 +154,17 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def _model(self) -> Any:
         return vars(self).get("estimator_", self.estimator)
 
-    if not TYPE_CHECKING:  # otherwise mypy would accept all names
+    if not TYPE_CHECKING:  # with `__getattr__`, mypy would accept any attribute name
 
         def __getattr__(self, name: str) -> Any:
-            """Return what the estimator has learned."""
+            """Forward fitted attributes to the wrapped estimator."""
             model = vars(self).get("estimator_", vars(self).get("estimator"))
             is_learned = name.endswith("_") and name[0] != "_" and name != "estimator_"
             if is_learned or name == "get_feature_names_out":
                 return getattr(model, name)
             if hasattr(type(self), name):
                 raise AttributeError(
-                    f"The wrapped estimator {model} does not have a {name!r} method: take another"
+                    f"The wrapped estimator {model} does not have a {name!r} method: use another"
                 )
             return super().__getattribute__(name)  # raises the usual error
 
@@ -182,31 +182,31 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_is_fitted(model)
-        rows = _open_rows(open_for(model, X).frame if _are_files(X) else X)
+        rows = _open_rows(open_for_model(model, X).frame if _are_files(X) else X)
         if not rows.is_lazy:
             return getattr(model, method)(X)
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
         names = self._block_names(X)
-        none = self._infer_meta(method, blocks, frame, names)
-        with suppress(TypeError):  # a model with a lock or a session has no copy
+        empty = self._infer_meta(method, blocks, frame, names)
+        with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
             model = deepcopy(model)  # a later fit must not change lazy results
-        apply = partial(_apply, model, method, names, none)
-        if hasattr(none, "iloc"):
+        apply = partial(_apply, model, method, names, empty)
+        if hasattr(empty, "iloc"):
             import dask.dataframe as dd
 
             frame = dd.from_dask_array(blocks) if frame is None else frame
-            return frame.map_partitions(M.pipe, sent_once_if_large(apply), meta=none)
+            return frame.map_partitions(M.pipe, sent_once_if_large(apply), meta=empty)
         is_aligned = is_of_frame(rows.X) and not _are_files(X)
-        if is_aligned and isinstance(none, np.ndarray) and none.ndim <= 2:
-            columns = pd.RangeIndex(none.shape[1]) if none.ndim == 2 else None
-            mapped = map_frame(apply, blocks, none.dtype, columns)
+        if is_aligned and isinstance(empty, np.ndarray) and empty.ndim <= 2:
+            columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None
+            mapped = map_frame(apply, blocks, empty.dtype, columns)
             return as_predictions(mapped) if method == "predict" else mapped
-        found = map_rows(apply, blocks, none.dtype, none.shape[1:])
-        if scipy.sparse.issparse(none):
-            return da.Array(found.dask, found.name, found.chunks, meta=none)
-        return found
+        result = map_rows(apply, blocks, empty.dtype, empty.shape[1:])
+        if scipy.sparse.issparse(empty):
+            return da.Array(result.dask, result.name, result.chunks, meta=empty)
+        return result
 
     def _infer_meta(self, method: str, blocks: da.Array, frame: Any, names: Any) -> Any:
         """Return an empty result of a method, which Dask uses as ``meta``."""
@@ -219,7 +219,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
         apply, meta = partial(_apply, model, method, names, None), None
-        # A model may reject a made-up row in any way, and its warnings are not about the data.
+        # A model may raise any exception on a dummy row, and its warnings would be misleading.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             meta = _without_rows(apply, row)
         if meta is None:
@@ -230,32 +230,32 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if meta is None:
             raise DataError(
                 f"X has no rows, so the type of the result of {type(model).__name__}.{method} is "
-                f"unknown: give {type(self).__name__}({method}_meta=...) an example of it"
+                f"unknown: pass an example of it as {type(self).__name__}({method}_meta=...)"
             )
         if isinstance(meta, list):
             raise IncompatibleError(
                 f"{type(model).__name__}.{method} returns a matrix for each of several targets, "
-                "and lazy predictions have one target: wrap one model for each target"
+                "but lazy predictions support only one: wrap a separate model for each target"
             )
         return meta
 
 
 @with_parameters
 class Incremental(ParallelPostFit):
-    """Trains any estimator that has `partial_fit` on rows of any size, block by block.
+    """Meta-estimator for incremental learning with any estimator that has `partial_fit`.
 
-    The model goes from block to block, and from worker to worker if blocks are on several. It is
-    the same if a worker dies on the way. Each chunk of an array, or partition of a frame, is one
-    call of `partial_fit`. Predictions are those of `ParallelPostFit`.
+    The model visits the blocks one after another, moving between workers as needed. The result is
+    the same if a worker dies during training. `partial_fit` is called once per chunk of an array or
+    partition of a DataFrame. Prediction works as in `ParallelPostFit`.
 
     Parameters
     ----------
     estimator : estimator with `partial_fit`
-        It stays as it is; a copy learns.
+        It is cloned before training, so the original is not modified.
     shuffle_blocks : bool
-        Whether blocks come in random order.
+        Whether to visit the blocks in random order.
     random_state : int, RandomState or None
-        Seed of that order.
+        Seed for shuffling the blocks.
 
     Attributes
     ----------
@@ -268,8 +268,9 @@ class Incremental(ParallelPostFit):
     >>> from dask_dml.wrappers import Incremental
     >>> from sklearn.linear_model import SGDClassifier
     >>> X = da.arange(100, chunks=20)[:, None] / 50 - 1
-    >>> Incremental(SGDClassifier(random_state=0), random_state=0).fit(X, X[:, 0] > 0).classes_
-    array([False,  True])
+    >>> model = Incremental(SGDClassifier(random_state=0), random_state=0).fit(X, X[:, 0] > 0)
+    >>> model.classes_.tolist()
+    [False, True]
     """
 
     shuffle_blocks: bool = True
@@ -277,15 +278,16 @@ class Incremental(ParallelPostFit):
     assume_equal_chunks: Any = no_effect(True)
 
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
-        """Train a new copy of the estimator, reading the rows once.
+        """Train a fresh clone of the estimator in one pass over the data.
 
         Parameters
         ----------
-        X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Rows of shape (n, p).
-        y : array-like, dask array or Series of shape (n,), optional
+        X : array-like, sparse matrix, Dask array, Dask DataFrame, Dataset, path or URL
+            Training data of shape (n_samples, n_features).
+        y : array-like, Dask array or Series of shape (n_samples,), optional
         **options
-            Arguments of `partial_fit`. By default, ``classes`` are found in y, which is read first.
+            Arguments for `partial_fit`. If ``classes`` is needed but not given, it is inferred in
+            an initial pass over y.
 
         Raises
         ------
@@ -295,7 +297,7 @@ class Incremental(ParallelPostFit):
         return self._learn(clone(self.estimator), X, y, options)
 
     def partial_fit(self, X: Any, y: Any = None, **options: Any) -> Self:
-        """Go on training with further rows; see `fit`."""
+        """Continue training on more data; see `fit`."""
         is_fitted = "estimator_" in vars(self)
         return self._learn(self._model if is_fitted else clone(self.estimator), X, y, options)
 
@@ -307,10 +309,10 @@ class Incremental(ParallelPostFit):
                 advice = "wrap its last step alone, make_pipeline(..., Incremental(...))"
             raise IncompatibleError(
                 f"Incremental(estimator={name}(...)): {name} has no partial_fit, and so cannot "
-                f"learn block by block: {advice}, or take an estimator like SGDClassifier"
+                f"learn block by block: {advice}, or use an estimator like SGDClassifier"
             )
         if self.scoring is not None:
-            check_scoring(model, self.scoring)  # before the work
+            check_scoring(model, self.scoring)  # fail early, before training
         rows = _open_rows(X, y, options.pop("sample_weight", None))
         options = dict(zip(options, to_memory(*options.values()), strict=True))
         takes_classes = "classes" in signature(model.partial_fit).parameters
@@ -336,7 +338,7 @@ class Incremental(ParallelPostFit):
         return self
 
     def _open_source(self, rows: Rows, needs_classes: bool) -> tuple[DaskSource, Any]:
-        """Return the blocks in the order of their use, and the labels if they are needed."""
+        """Return the blocks in training order, and the classes if they are needed."""
         blocks, classes = open_blocks(rows.X), None
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
@@ -344,12 +346,13 @@ class Incremental(ParallelPostFit):
         shares_partitions = lengths is None  # a Series is partitioned like X; an array may not be
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
-            (column,) = lazy_arrays(y=y).values()  # without the computation of X
-            found = run([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
-            lengths, labels = zip(*found, strict=True)
+            (column,) = lazy_arrays(y=y).values()  # a separate graph avoids computing X
+            results = run([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
+            lengths, labels = zip(*results, strict=True)
             classes = np.unique(np.concatenate(labels))
         for name, array in arrays.items():
-            # Otherwise X would be read to count its rows. `partial_fit` refuses unequal numbers.
+            # Reusing y's chunk lengths avoids a pass over X just to count its rows. If they do not
+            # match, `partial_fit` raises an error.
             if (
                 shares_partitions
                 and known_lengths(array) is None
@@ -358,26 +361,28 @@ class Incremental(ParallelPostFit):
                 chunks = lengths, *array.chunks[1:]
                 arrays[name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
         arrays = align_row_chunks(**arrays)
-        order = np.flatnonzero(arrays["X"].chunks[0])  # without empty blocks
+        order = np.flatnonzero(arrays["X"].chunks[0])  # skips empty blocks
         if self.shuffle_blocks:
             check_random_state(self.random_state).shuffle(order)
         arrays = {name: array.blocks[order.tolist() or [0]] for name, array in arrays.items()}
         source = dask_source(arrays["X"], arrays["y"], arrays.get("sample_weight"), None)
-        return replace(source, fewest_parts=0), classes
+        return replace(source, min_parts=0), classes
 
 
 def _are_files(X: Any) -> bool:
-    return isinstance(X, str | os.PathLike) and are_table_files(X)  # a list may have texts
+    return isinstance(X, str | os.PathLike) and are_table_files(X)  # a list may be documents
 
 
 def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
-    """Open rows of any kind; those of a dataset become arrays, with its target and weights."""
+    """Open any supported input; a dataset is unpacked into X, target and sample weights."""
     rows = open_rows(X, y, sample_weight, reads_files=_are_files(X))
     dataset = getattr(rows.X, "dataset", None) if rows.dataset is None else rows.dataset
     if dataset is None:
         return rows
     if hasattr(dataset, "owners"):
-        raise IncompatibleError(f"rows of {dataset.url} stay with their owners: use a linear model")
+        raise IncompatibleError(
+            f"rows of {dataset.url} must stay with their parties: use a linear model"
+        )
     return Rows(
         rows.X if rows.dataset is None else dataset.X,
         dataset.y if rows.y is None else rows.y,
@@ -398,7 +403,7 @@ def _default_scoring(model: Any) -> Any:
     method = getattr(type(model), "score", None)
     if type(model) is Pipeline:
         return _default_scoring(model.steps[-1][1])
-    if method is GridSearchCV.score and hasattr(model, "best_estimator_"):  # that of all searches
+    if method is GridSearchCV.score and hasattr(model, "best_estimator_"):  # all searches share it
         if model.scoring is None:
             return _default_scoring(model.best_estimator_)
         scorer = model.scorer_[model.refit] if isinstance(model.scorer_, dict) else model.scorer_
@@ -406,9 +411,9 @@ def _default_scoring(model: Any) -> Any:
     return {ClassifierMixin.score: "accuracy", RegressorMixin.score: "r2"}.get(method)
 
 
-def _apply(model: Any, method: str, names: Any, none: Any, X: Any) -> Any:
-    """Apply a method to a block; scikit-learn refuses those without rows."""
-    return getattr(model, method)(as_standard(X, names)) if X.shape[0] else none
+def _apply(model: Any, method: str, names: Any, empty: Any, X: Any) -> Any:
+    """Call a method on a block; an empty block gives ``empty``, since scikit-learn rejects it."""
+    return getattr(model, method)(as_standard(X, names)) if X.shape[0] else empty
 
 
 def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:

@@ -1,8 +1,8 @@
-"""Recipes of the example datasets, and random data, installed as `dask_dml.datasets`.
+"""Example datasets and synthetic data generators, installed as `dask_dml.datasets`.
 
-Each module builds one dataset, or one family of generated problems. The card beside it, with
-the same name, describes the data's source and licence, and the changes that the recipe makes.
-`make_classification` and its like have the parameters of scikit-learn's functions.
+Each module builds one dataset, or one family of synthetic problems. The Markdown data card with the
+same name describes the source and licence of the data, and how it was preprocessed.
+`make_classification` and the other ``make_*`` functions take the same parameters as scikit-learn's.
 """
 
 from dask_dml._utils.lazy_import import attach

@@ -1,8 +1,9 @@
-"""Random data with the parameters of scikit-learn's generators, as dask arrays of any size.
+"""Synthetic data as dask arrays of any size, with the parameters of scikit-learn's generators.
 
-Each function draws what all rows share, such as centres, and returns a function that draws rows.
-Tasks call it again with the same seed, so the graph has no data. Rows are drawn in segments, as in
-`synthetic`, and are the same for any chunks and workers.
+Each generator first draws the parameters that all samples share, such as the cluster centres, and
+returns a function that draws samples. Every task repeats that first step with the same seed, so the
+graph contains no data. As in `synthetic`, samples are drawn in segments, so their values do not
+depend on the chunking or on the workers.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import sklearn.datasets
 from numpy.typing import NDArray
 from sklearn.utils import check_random_state
 
-from .synthetic import Segment, cut_segments, lazy_rows, random_generator
+from .synthetic import Segment, cut_segments, make_lazy_arrays, random_generator
 
 Array = NDArray[np.float64]
 Generator = np.random.Generator
@@ -31,15 +32,18 @@ _GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0
 
 
 class _Problem(NamedTuple):
-    """The shape of X, a function that draws rows by their numbers, and further results."""
+    """The shape of X, a function that draws the rows with given indices, and any extra outputs."""
 
     shape: tuple[int, int]
     draw: Callable[[Generator, NDArray[np.int64]], Segment]
-    further: tuple[Array, ...] = ()
+    extras: tuple[Array, ...] = ()
 
 
 def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
-    """Return the public function of a problem, which also takes ``random_state`` and ``chunks``."""
+    """Turn a function that prepares a `_Problem` into a public generator of dask arrays.
+
+    The generator takes ``random_state`` and ``chunks`` in place of the ``rng`` argument.
+    """
 
     @wraps(prepare)
     def make(*args: Any, random_state: Any = None, chunks: Any = "auto", **options: Any) -> Any:
@@ -47,18 +51,18 @@ def _in_chunks(prepare: Callable[..., _Problem]) -> Callable[..., Any]:
             random_state = check_random_state(random_state).randint(2**31 - 1)
         seed = int(random_state)
         make_problem = partial(_prepare, make, seed, args, options)
-        shape, draw, further = make_problem()
+        shape, draw, extras = make_problem()
         whole_rows = chunks if isinstance(chunks, tuple | list) else (chunks, -1)
         row_chunks, across = da.core.normalize_chunks(whole_rows, shape, dtype=np.float64)
         if len(across) > 1:
             raise ValueError(
-                f"{prepare.__name__}(chunks={chunks!r}) cuts rows of {shape[1]} columns, and data "
-                "can only be partitioned along the first axis: give the number of rows in a chunk"
+                f"{prepare.__name__}(chunks={chunks!r}) splits the {shape[1]} columns, but data "
+                "can only be partitioned along the first axis: pass the number of rows per chunk"
             )
         no_rows = draw(random_generator(0), np.arange(0))
         make_chunk = partial(_make_chunk, make_problem=make_problem, seed=seed)
         parts = [(values.dtype, *values.shape[1:]) for values in no_rows]
-        return (*lazy_rows(make_chunk, row_chunks, *parts), *further)
+        return (*make_lazy_arrays(make_chunk, row_chunks, *parts), *extras)
 
     own, added = (inspect.signature(f, follow_wrapped=False) for f in (prepare, make))
     _, *parameters = own.parameters.values()
@@ -95,26 +99,27 @@ def make_blobs(
     shuffle: bool = True,
     return_centers: bool = False,
 ) -> _Problem:
-    """Make normally distributed clusters.
+    """Generate isotropic Gaussian blobs for clustering.
 
-    The parameters are those of `sklearn.datasets.make_blobs`, and ``chunks``. The values differ.
+    This takes the parameters of `sklearn.datasets.make_blobs`, plus ``chunks``. The generated
+    values differ from scikit-learn's.
 
     Parameters
     ----------
     chunks : int, tuple or "auto"
-        Rows in a chunk, or all chunks as Dask takes them. They do not change the values.
+        Number of rows per chunk, or any Dask chunk specification. It does not affect the values.
 
     Returns
     -------
     X, y : dask arrays of shape (n, p) and (n,)
-        Rows, and the number of the cluster of each.
+        The samples and their cluster labels.
     centers : ndarray of shape (k, p)
-        Only with ``return_centers=True``.
+        The cluster centres. Only returned if ``return_centers=True``.
 
     Raises
     ------
     ValueError
-        If arguments do not go together, or chunks do not have whole rows.
+        If the arguments are inconsistent, or if `chunks` splits the columns.
 
     Examples
     --------
@@ -125,7 +130,7 @@ def make_blobs(
     """
     if np.ndim(n_samples) == 0:
         n_centers = 3 if centers is None else centers if np.ndim(centers) == 0 else len(centers)
-        n_samples = _share_rows(n_samples, np.full(n_centers, 1.0 / n_centers))
+        n_samples = _compute_group_sizes(n_samples, np.full(n_centers, 1.0 / n_centers))
         centers = None if np.ndim(centers) == 0 else centers
     # scikit-learn checks the arguments, and draws the centres.
     *_, centers = sklearn.datasets.make_blobs(
@@ -166,10 +171,11 @@ def make_classification(
     scale: Any = 1.0,
     shuffle: bool = True,
 ) -> _Problem:
-    """Make classes of several clusters each, around the corners of a cube.
+    """Generate a classification problem with Gaussian clusters at the vertices of a hypercube.
 
-    The parameters are those of `sklearn.datasets.make_classification`, and ``chunks``. The values
-    differ. `make_blobs` says what ``chunks`` may be, and what is returned.
+    This takes the parameters of `sklearn.datasets.make_classification`, plus ``chunks``. The
+    generated values differ from scikit-learn's. See `make_blobs` for ``chunks`` and for the
+    returned arrays.
 
     References
     ----------
@@ -183,16 +189,20 @@ def make_classification(
     1000
     """
     n_clusters, n_useful = n_classes * n_clusters_per_class, n_informative + n_redundant
-    shares = np.full(n_classes, 1.0 / n_classes) if weights is None else np.asarray(weights, float)
-    if len(shares) == n_classes - 1:
-        shares = np.append(shares, 1.0 - shares.sum())
+    fractions = (
+        np.full(n_classes, 1.0 / n_classes) if weights is None else np.asarray(weights, float)
+    )
+    if len(fractions) == n_classes - 1:
+        fractions = np.append(fractions, 1.0 - fractions.sum())
     has_room = n_useful + n_repeated <= n_features and n_clusters <= 2**n_informative
-    if len(shares) != n_classes or not has_room:
+    if len(fractions) != n_classes or not has_room:
         raise ValueError(
             "make_classification needs n_informative + n_redundant + n_repeated <= n_features, "
             "n_classes * n_clusters_per_class <= 2 ** n_informative, and a weight for each class"
         )
-    sizes = _share_rows(n_samples, np.tile(shares / n_clusters_per_class, n_clusters_per_class))
+    sizes = _compute_group_sizes(
+        n_samples, np.tile(fractions / n_clusters_per_class, n_clusters_per_class)
+    )
     n_bits = min(n_informative, 62)
     corners = rng.choice(2**n_bits, n_clusters, replace=False)[:, None]
     centers = class_sep * (2.0 * (corners >> np.arange(n_informative) % n_bits & 1) - 1.0)
@@ -229,16 +239,17 @@ def make_classification_df(
     dates: tuple[date, date] | None = None,
     **options: Any,
 ) -> tuple[Any, Any]:
-    """Make a dask DataFrame with two classes, for which dask-ml has a function of this name.
+    """Generate a binary classification problem as a dask DataFrame, like dask-ml's function.
 
     Parameters
     ----------
     response_rate, predictability : float
-        Share of the second class, and of the rows whose class is not random.
+        Fraction of samples in the positive class, and fraction whose label is not random.
     random_state, chunks, **options
         See `make_classification`.
     dates : tuple of (date, date), optional
-        A column "date" has days from the first one to the one before the second.
+        If given, add a "date" column with days from the first date up to, but not including, the
+        second.
 
     Returns
     -------
@@ -277,11 +288,11 @@ def make_regression(
     shuffle: bool = True,
     coef: bool = False,
 ) -> _Problem:
-    """Make targets that are linear in some columns.
+    """Generate a regression problem whose targets are linear in some of the features.
 
-    The parameters are those of `sklearn.datasets.make_regression` without ``effective_rank``, and
-    ``chunks``. The values differ. `make_blobs` says what ``chunks`` may be, and what is
-    returned; with ``coef=True`` the coefficients are, too.
+    This takes the parameters of `sklearn.datasets.make_regression` except ``effective_rank``, plus
+    ``chunks``. The generated values differ from scikit-learn's. See `make_blobs` for ``chunks`` and
+    for the returned arrays. With ``coef=True``, the true coefficients are returned too.
 
     Examples
     --------
@@ -300,8 +311,8 @@ def make_regression(
         y += noise * rng.standard_normal(y.shape)
         return X, y if n_targets > 1 else y[:, 0]
 
-    further = (truth if n_targets > 1 else truth[:, 0],) if coef else ()
-    return _Problem((n_samples, n_features), draw, further)
+    extras = (truth if n_targets > 1 else truth[:, 0],) if coef else ()
+    return _Problem((n_samples, n_features), draw, extras)
 
 
 @_in_chunks
@@ -313,12 +324,12 @@ def make_counts(
     n_informative: int = 2,
     scale: float = 1.0,
 ) -> _Problem:
-    """Make counts with Poisson distributions, whose logarithmic means are linear in some columns.
+    """Generate Poisson counts whose log mean is linear in some of the features.
 
     Parameters
     ----------
     n_samples, n_features, n_informative : int
-        Rows, columns, and columns that the counts depend on.
+        Number of samples, of features, and of features that the counts depend on.
     scale : float
         Coefficients are drawn between -scale and 0.
     random_state : int, RandomState or None
@@ -346,21 +357,21 @@ def make_counts(
     return _Problem((n_samples, n_features), draw)
 
 
-def _share_rows(n_samples: int, shares: Array) -> NDArray[np.int64]:
-    """Return the rows of each group, whose sum is the number of rows."""
-    ends = np.round(n_samples * np.append(0.0, np.cumsum(shares)))
+def _compute_group_sizes(n_samples: int, fractions: Array) -> NDArray[np.int64]:
+    """Convert group fractions to integer group sizes that sum to ``n_samples``."""
+    ends = np.round(n_samples * np.append(0.0, np.cumsum(fractions)))
     return np.asarray(np.diff(ends), np.int64)
 
 
 def _choose_groups(
     rng: Generator, rows: NDArray[np.int64], sizes: NDArray[np.int64], shuffle: bool
 ) -> NDArray[np.int64]:
-    """Return the group of each row, so that all rows together have groups of these sizes."""
+    """Assign rows to groups so that, over the whole dataset, the groups have the given sizes."""
     n_samples, ends = int(sizes.sum()), np.cumsum(sizes)
     if not shuffle:
         return np.searchsorted(ends, rows, side="right")
-    # Steps without a common factor reach each number once, and those by the golden ratio spread
-    # the groups evenly over all segments.
+    # A step that is coprime to n_samples visits every index exactly once, and a step near the
+    # golden ratio of n_samples spreads the groups evenly over all segments.
     step = round(_GOLDEN * n_samples) or 1
     while math.gcd(step, n_samples) > 1:
         step += 1
@@ -368,5 +379,5 @@ def _choose_groups(
 
 
 def _product(left: Array, right: Array) -> Array:
-    """Return a matrix product whose bits do not depend on the BLAS library."""
+    """Multiply two matrices without BLAS, so that the result does not depend on the library."""
     return np.asarray(np.einsum("ij,jk->ik", left, right))

@@ -1,4 +1,4 @@
-"""Helpers of the recipes: find data in installed packages, split it by a seed, and write it."""
+"""Helpers for the example datasets: locate data in installed packages, split it and write it."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from dask_dml._data.dataset import Dataset
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml.errors import IngestError
 
-TEST_SHARE = 0.2
-ROW_BLOCKS = 16  # few, for cheap rounds, but enough to share among workers
+TEST_FRACTION = 0.2
+# Few blocks keep each round cheap, but there must be enough to spread over the workers.
+ROW_BLOCKS = 16
 
 
 @dataclass(frozen=True)
 class Split:
-    """Features and target of the training rows and of the test rows."""
+    """The features and targets of a training set and a test set."""
 
     train_X: Any
     train_y: Any
@@ -32,19 +33,19 @@ class Split:
 def write_split(
     directory: str | os.PathLike[str], data: Split, overwrite: bool, **options: Any
 ) -> tuple[Dataset, Dataset]:
-    """Write the datasets `train.zarr` and `test.zarr` to a folder, which may not exist yet.
+    """Write the datasets `train.zarr` and `test.zarr` to a folder, creating it if necessary.
 
-    ``options`` are further arguments of `write_dataset`.
+    ``options`` are passed on to `write_dataset`.
     """
-    train = write_rows(
+    train = write_store(
         Path(directory, "train.zarr"), data.train_X, data.train_y, overwrite, **options
     )
-    test = write_rows(Path(directory, "test.zarr"), data.test_X, data.test_y, overwrite, **options)
+    test = write_store(Path(directory, "test.zarr"), data.test_X, data.test_y, overwrite, **options)
     return train, test
 
 
-def write_rows(store: Path, X: Any, y: Any, overwrite: bool, **options: Any) -> Dataset:
-    """Write a dataset of 16 row blocks; the index of a DataFrame becomes the ids."""
+def write_store(store: Path, X: Any, y: Any, overwrite: bool, **options: Any) -> Dataset:
+    """Write a dataset with 16 row blocks. The index of a DataFrame is stored as the row ids."""
     ids = X.index.to_numpy() if hasattr(X, "index") else None
     chunks = -(-X.shape[0] // ROW_BLOCKS)
     return write_dataset(store, X, y, chunks=chunks, ids=ids, overwrite=overwrite, **options)
@@ -67,9 +68,9 @@ def package_folder(package: str) -> Path:
     return Path(next(iter(spec.submodule_search_locations)))
 
 
-def held_out(n: int, seed: int) -> NDArray[np.bool_]:
-    """Choose a fifth of n items at random, and return a mask of shape (n,)."""
+def draw_test_mask(n: int, seed: int) -> NDArray[np.bool_]:
+    """Choose 20 % of n items at random as the test set, and return a mask of shape (n,)."""
     chosen = np.zeros(n, dtype=bool)
     rng = np.random.default_rng(seed)
-    chosen[rng.choice(n, size=round(TEST_SHARE * n), replace=False)] = True
+    chosen[rng.choice(n, size=round(TEST_FRACTION * n), replace=False)] = True
     return chosen

@@ -132,7 +132,7 @@ def test_bad_input_is_named(rows):
         MultinomialNB().fit(frame.assign(c=-1.0), y)
     with pytest.raises(DataError, match=r"column 1 \('b'\), first at row 0"):
         GaussianNB().fit(frame.assign(b=np.nan), y)
-    with pytest.raises(ValueError, match=r"priors=...\) must be 3 shares"):
+    with pytest.raises(ValueError, match=r"priors=...\) must be 3 probabilities"):
         GaussianNB(priors=[0.5, 0.5]).fit(X, y)
     with pytest.raises(DataError, match="sample_weight is zero in every row"):
         GaussianNB().fit(X, y, 0.0 * X[:, 0])

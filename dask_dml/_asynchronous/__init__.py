@@ -1,1 +1,1 @@
-"""Processes that train together without rounds, by a parameter server or among peers."""
+"""Training without driver-led rounds: with a parameter server, or peer to peer."""

@@ -1,13 +1,13 @@
-"""The members of a run: processes that train together, their programs, and the directory.
+"""The peers that train a model together, their programs, and the rendezvous that tracks them.
 
-A program is a generator without threads, wires or clocks. It yields what it needs, for example the
-answer of another process, and continues with the result. Workers run programs in threads; tests run
-them on a simulated clock. Between two yields, no other program of the same process runs, so
-programs need no locks.
+A *program* is a generator that uses no threads, sockets or clocks. It yields an instruction, such
+as calling another process, and is resumed with the result. Workers run programs in threads, and
+tests run them on a simulated clock. No other program of the same process runs between two yields,
+so programs need no locks.
 
-The directory is on the scheduler, which is the first to hear of dead workers. It numbers members in
-the order of joining, and counts changes of the members in the *epoch*. It also chooses the members
-that host the parameter server: two for each range of the parameters.
+The *rendezvous* runs on the scheduler, which is the first to learn of dead workers. It numbers the
+peers in the order in which they join, and increments the *epoch* whenever the membership changes.
+It also selects the hosts of the parameter server: two peers for each key range of the parameters.
 """
 
 from __future__ import annotations
@@ -22,26 +22,27 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.query import Block
 from dask_dml._utils.typing import Array
-from dask_dml.errors import StaleRunError, WireError
+from dask_dml.errors import StaleRunError, TransportError
 
 T = TypeVar("T")
 
-DIRECTORY = "directory"  # its address
-# Seconds that a process waits for the directory before it asks again.
-_DIRECTORY_S = 2.0
-# Seconds between two looks at who has joined.
+RENDEZVOUS = "directory"  # the reserved address of the rendezvous
+# Timeout after which a request to the rendezvous is sent again, in seconds.
+_RENDEZVOUS_TIMEOUT_S = 2.0
+# Polling interval while waiting for other peers to join, in seconds.
 _JOIN_S = 0.2
-# A member that does not answer for so many seconds is taken for dead. If it comes back, it was only
-# slow, and all wait twice as long from then on.
+# A peer that does not reply within this many seconds is presumed dead. If it reappears, it was only
+# slow, and the timeout is doubled for all peers, up to the maximum below.
 _REPLY_S = 0.35
-_LONGEST_REPLY_S = 20.0
-# A fit ends if members could not connect to each other for this time, while all reach the
-# scheduler. An obstacle that does not come back within the second time is over.
+_MAX_REPLY_S = 20.0
+# A fit fails if peers can reach the scheduler but not each other for `_BLOCKED_S` seconds. That
+# count is reset after `_BLOCKED_RESET_S` seconds without a connection error.
 _BLOCKED_S = 8.0
-_OVER_S = 10.0
-# A member answers others within this time, if only to say that they have to wait.
+_BLOCKED_RESET_S = 10.0
+# A peer replies to every request within this many seconds, if only with a "wait" message.
 HOLD_S = 0.2
-# A member is accused when it has not answered so often. A single message may be lost.
+# Number of unanswered requests after which a peer is reported as unresponsive. One is not enough,
+# since a single message may be lost.
 _TRIES = 2
 
 
@@ -50,9 +51,9 @@ _TRIES = 2
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Call:
-    """Send a message, and wait for the answer. The result is None if there is none in time.
+    """Instruction to send a message and wait for the reply. Its result is None on timeout.
 
-    With a timeout of 0, a short message may travel as a datagram.
+    With a timeout of 0, a short message may be sent as a datagram.
     """
 
     to: str
@@ -62,7 +63,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OnBlock:
-    """Call a function with the rows of a block that this process holds. The result is its value."""
+    """Instruction to call a function on a local block. Its result is the return value."""
 
     block: int
     function: Callable[[Block], Any]
@@ -70,7 +71,7 @@ class OnBlock:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Until:
-    """Wait until other programs make a condition true; the result is False if they do not."""
+    """Instruction to wait until other programs make a condition true. Gives False on timeout."""
 
     condition: Callable[[], bool]
     timeout_s: float
@@ -78,23 +79,23 @@ class Until:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Start:
-    """Start another program of this process, and do not wait for it."""
+    """Instruction to start another program in this process without waiting for it."""
 
     program: Generator[Any, Any, object]
 
 
-Step: TypeAlias = Call | OnBlock | Until | Start
-Program: TypeAlias = Generator[Step, Any, T]
-# Makes the program that answers a message of another process.
-Answerer: TypeAlias = Callable[[Message], Program[Message]]
+Instruction: TypeAlias = Call | OnBlock | Until | Start
+Program: TypeAlias = Generator[Instruction, Any, T]
+# Given a message from another process, creates the program that computes the reply.
+Responder: TypeAlias = Callable[[Message], Program[Message]]
 
 
-# -- the members and their directory --------------------------------------------------------------
+# -- the peers and their rendezvous ---------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """A process with some blocks of rows, its address on the run's wire, and its Dask worker."""
+class Peer:
+    """A training process: its number, transport address, blocks and Dask worker."""
 
     number: int
     address: str
@@ -104,109 +105,110 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The members of an epoch, in the order in which they joined."""
+    """The membership during one epoch. Peers are listed in the order in which they joined."""
 
     epoch: int = -1
-    members: tuple[Member, ...] = ()
-    # Numbers of the members that host each key range: first the primary, then its replica.
+    peers: tuple[Peer, ...] = ()
+    # Numbers of the peers that host each key range: first the primary, then its replica.
     hosts: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
-    reply_s: float = _REPLY_S  # seconds that members wait for one another's answers
+    reply_s: float = _REPLY_S  # timeout for requests between peers
 
-    def hosts_of(self, key_range: int) -> list[Member]:
-        """Return the primary of a key range, and then its replica."""
+    def hosts_of(self, key_range: int) -> list[Peer]:
+        """Return the primary of a key range, followed by its replica."""
         hosts = self.hosts.get(key_range, ())
-        return [member for number in hosts for member in self.members if member.number == number]
+        return [peer for number in hosts for peer in self.peers if peer.number == number]
 
 
-class Directory:
-    """Knows the members of a run.
+class Rendezvous:
+    """Tracks the peers of a run and hands out the current `View`.
 
-    A member that others accuse of not answering is left out until it asks for the view itself. A
-    new member takes its blocks over from earlier ones. ``now`` returns the time in seconds.
+    A peer that others report as unresponsive is excluded until it requests the view itself. A new
+    peer takes over its blocks from any earlier peers that held them. ``now`` returns the current
+    time in seconds.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._epoch, self._view = 0, dict[str, Any]()
         self._reply_s = _REPLY_S
-        self._members: dict[int, Member] = {}
+        self._peers: dict[int, Peer] = {}
         self._hosts: dict[int, list[int]] = {0: []}  # by key range
         self._silent: set[int] = set()
-        self._unreached: set[int] = set()  # members to which another one could not connect
-        self._blocked_s, self._last_obstacle_s = 0.0, -math.inf
+        self._unreachable: set[int] = set()  # peers to which another peer failed to connect
+        self._blocked_s, self._last_error_s = 0.0, -math.inf
         self._n_joined = 0
         self._result: Message | None = None
 
     def handle(self, message: Message) -> Message:
-        """Answer a message of a member."""
+        """Handle a message from a peer, and reply with the current view or the final result."""
         values = message.values
         number = values.get("member", -1)
         if message.kind == "finish" and self._result is None:
             self._result = Message("finished", values["result"], message.arrays)
         elif message.kind == "accuse" and self._result is None:
-            self._accuse(number, values["accused"], values.get("obstacle", ""))
+            self._exclude(number, values["accused"], values.get("obstacle", ""))
         if self._result is not None:
             return self._result
         if message.kind == "join":
             number = self._join(values["worker"], values["address"], values["blocks"])
         else:
             self._hosts.setdefault(values.get("key_range", 0), [])
-        if number in self._silent - self._unreached:
-            self._reply_s = min(2.0 * self._reply_s, _LONGEST_REPLY_S)
+        if number in self._silent - self._unreachable:
+            self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
         self._silent.discard(number)
         self._choose_hosts()
-        present = [m for m in self._members.values() if m.number not in self._silent]
+        present = [m for m in self._peers.values() if m.number not in self._silent]
         hosts = {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()}
         view = {"members": list(map(astuple, present)), "hosts": hosts}
         if view != self._view:
             self._epoch, self._view = self._epoch + 1, view
-        own = {"member": number, "epoch": self._epoch, "reply_s": self._reply_s}
-        return Message("view", view | own)
+        header = {"member": number, "epoch": self._epoch, "reply_s": self._reply_s}
+        return Message("view", view | header)
 
     def remove_worker(self, worker: str) -> None:
-        """Remove the members on a worker that is gone."""
-        self._members = {n: m for n, m in self._members.items() if m.worker != worker}
+        """Remove the peers that ran on a worker that has left."""
+        self._peers = {n: m for n, m in self._peers.items() if m.worker != worker}
 
     def _join(self, worker: str, address: str, blocks: tuple[int, ...]) -> int:
-        for member in list(self._members.values()):
-            left = tuple(block for block in member.blocks if block not in blocks)
-            self._members[member.number] = replace(member, blocks=left)
+        for peer in list(self._peers.values()):
+            left = tuple(block for block in peer.blocks if block not in blocks)
+            self._peers[peer.number] = replace(peer, blocks=left)
             if not left:
-                del self._members[member.number]
+                del self._peers[peer.number]
         number = self._n_joined
         self._n_joined += 1
-        self._members[number] = Member(number, address, blocks, worker)
+        self._peers[number] = Peer(number, address, blocks, worker)
         return number
 
-    def _accuse(self, number: int, accused: int, obstacle: str) -> None:
-        """Leave a member out, and end the fit if nobody but the scheduler reaches it."""
-        if accused not in self._members:
+    def _exclude(self, number: int, accused: int, connection_error: str) -> None:
+        """Exclude an unresponsive peer, and fail the fit if connections to it stay blocked."""
+        if accused not in self._peers:
             return
-        is_back = accused in self._unreached - self._silent
+        is_back = accused in self._unreachable - self._silent
         self._silent.add(accused)
-        self._choose_hosts()  # others will have newer states when it comes back
-        if not obstacle:
-            self._unreached.discard(accused)
+        self._choose_hosts()  # its server state will be stale if it comes back
+        if not connection_error:
+            self._unreachable.discard(accused)
             return
         now_s = self._now()
-        pause_s, self._last_obstacle_s = now_s - self._last_obstacle_s, now_s
-        if pause_s > _OVER_S:
+        pause_s, self._last_error_s = now_s - self._last_error_s, now_s
+        if pause_s > _BLOCKED_RESET_S:
             self._blocked_s = 0.0
         elif is_back:
             self._blocked_s += pause_s
-        self._unreached.add(accused)
-        if self._blocked_s > _BLOCKED_S and number in self._members:
+        self._unreachable.add(accused)
+        if self._blocked_s > _BLOCKED_S and number in self._peers:
             reason = (
-                f"the worker {self._members[number].worker} reaches the scheduler, but not "
-                f"{obstacle}. Open this port to all workers, or let them talk by way of a message "
-                "broker at a port that is open to all: Runtime(transport='mq'), with the broker's "
-                "address as `dml.mq.url` in Dask's configuration"
+                f"the worker {self._peers[number].worker} reaches the scheduler, but not "
+                f"{connection_error}. Open this port to all workers, or route their messages "
+                "through a broker that all of them can reach: use Runtime(transport='mq') and set "
+                "`dml.mq.url` in Dask's configuration to the broker's address"
             )
             self._result = Message("failed", {"reason": reason})
 
     def _choose_hosts(self) -> None:
-        """Replace hosts that are gone. A replica becomes the primary, and gets a new replica."""
-        present = [number for number in self._members if number not in self._silent]
+        """Replace lost hosts. A replica is promoted to primary and is given a new replica."""
+        present = [number for number in self._peers if number not in self._silent]
         for hosts in self._hosts.values():
             hosts[:] = [number for number in hosts if number in present]
             n_first = Counter(others[0] for others in self._hosts.values() if others)
@@ -217,9 +219,9 @@ class Directory:
 
 
 class Registration:
-    """A process's number in a run, and its last view of the members.
+    """One process's membership in a run: its peer number and its latest view of the peers.
 
-    The process has the address ``worker`` as a Dask worker, and ``address`` on the run's wire.
+    ``worker`` is the process's Dask worker address, and ``address`` is its transport address.
     """
 
     def __init__(self, worker: str, address: str, blocks: tuple[int, ...]) -> None:
@@ -229,106 +231,107 @@ class Registration:
         self.worker, self._address, self.blocks = worker, address, blocks
 
     def join(self) -> Program[None]:
-        """Become a member."""
+        """Register with the rendezvous as a new peer."""
         values = {"worker": self.worker, "address": self._address, "blocks": self.blocks}
         yield from self._ask(Message("join", values))
 
-    def wait_for_members(self, n_blocks: int = 0) -> Program[None]:
-        """Wait until this is a member again, and all members together have so many blocks.
+    def wait_for_peers(self, n_blocks: int = 0) -> Program[None]:
+        """Wait until this process is in the view and the peers hold at least ``n_blocks`` blocks.
 
-        Another process may have taken this one's blocks over. If that is gone, too, this one joins
-        again. Only the member's own program may call this: two answers could arrive in the wrong
-        order.
+        If another process took over this one's blocks and has since died, this process joins again.
+        Only the peer's main program may call this, because the replies to concurrent joins could
+        arrive out of order.
         """
         while self.result is None:
-            members = self.view.members
-            held = {block for member in members for block in member.blocks}
+            peers = self.view.peers
+            held = {block for peer in peers for block in peer.blocks}
             if held.isdisjoint(self.blocks):
                 yield from self.join()
-            elif len(held) >= n_blocks and self.number in [member.number for member in members]:
+            elif len(held) >= n_blocks and self.number in [peer.number for peer in peers]:
                 return
             else:
                 yield Until(lambda: False, _JOIN_S)
                 yield from self.renew()
 
     def renew(self, key_range: int = 0) -> Program[None]:
-        """Get the present view, in which the key range has hosts."""
+        """Fetch the current view, making sure that hosts are assigned to ``key_range``."""
         yield from self._ask(Message("view", {"member": self.number, "key_range": key_range}))
 
     def call(
-        self, member: Member, message: Message, hold_s: float = 0.0, n_tries: int = 1
+        self, peer: Peer, message: Message, hold_s: float = 0.0, n_tries: int = 1
     ) -> Program[Message | None]:
-        """Call another member, which may hold its answer back for a time.
+        """Send a request to another peer, which may delay its reply by up to ``hold_s`` seconds.
 
-        The result is None if it does not answer or has another view. Then this view is renewed, and
-        the directory leaves out members that do not answer.
+        Returns None if the peer does not reply or has a different view. In both cases our view is
+        refreshed, and an unresponsive peer is reported to the rendezvous, which excludes it.
         """
-        answer: Message | None = None
-        while answer is None and n_tries:
-            answer = yield Call(member.address, message, self.view.reply_s + hold_s)
+        reply: Message | None = None
+        while reply is None and n_tries:
+            reply = yield Call(peer.address, message, self.view.reply_s + hold_s)
             n_tries -= 1
-        if answer is None:
-            values = {"member": self.number, "accused": member.number, "address": member.address}
+        if reply is None:
+            values = {"member": self.number, "accused": peer.number, "address": peer.address}
             yield from self._ask(Message("accuse", values))
-        elif answer.kind == "moved":
+        elif reply.kind == "moved":
             yield from self.renew()
             return None
-        return answer
+        return reply
 
     def finish(self, result: Message) -> Program[None]:
-        """End the run: every member that asks the directory gets its result."""
+        """End the run. From then on, the rendezvous replies to every peer with ``result``."""
         values = {"member": self.number, "result": result.values}
         yield from self._ask(Message("finish", values, result.arrays))
 
     def _ask(self, message: Message) -> Program[None]:
-        answer: Message | None = None
-        while answer is None:
-            answer = yield Call(DIRECTORY, message, _DIRECTORY_S)
-        if answer.kind == "finished":
-            self.result = answer
+        reply: Message | None = None
+        while reply is None:
+            reply = yield Call(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)
+        if reply.kind == "finished":
+            self.result = reply
             return
-        if answer.kind == "failed":
-            raise WireError(answer.values["reason"])
-        if answer.kind != "view":
+        if reply.kind == "failed":
+            raise TransportError(reply.values["reason"])
+        if reply.kind != "view":
             raise StaleRunError(f"the fit of the process at {self._address} has ended")
-        values = answer.values
+        values = reply.values
         if message.kind == "join":
             self.number = values["member"]
         if values["epoch"] > self.view.epoch:
-            members = tuple(Member(*member) for member in values["members"])
-            self.view = View(values["epoch"], members, values["hosts"], values["reply_s"])
+            peers = tuple(Peer(*peer) for peer in values["members"])
+            self.view = View(values["epoch"], peers, values["hosts"], values["reply_s"])
 
 
 class Trainer(Protocol):
-    """One way of training together: a dataclass, which each member gets."""
+    """A distributed training algorithm. It is a dataclass that is sent to every peer."""
 
-    def programs(self, registration: Registration) -> tuple[Answerer, Program[Message]]:
-        """Return the programs of a member: one answers others, and its own returns the result."""
+    def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
+        """Return a peer's request handler and its main program, which returns the result."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Trained:
-    """Result of members that trained together; it is the same for all blocks."""
+class TrainingResult:
+    """The result of training with peers, which is the same for all blocks."""
 
-    # Has the arrays `point`, and `objectives` after each sweep or round. Its values are `passes`,
-    # the number of passes over the data, and `n_back`, how often steps went too far.
+    # The arrays are `point` and `objectives`, the objective after each sweep or round. The values
+    # are `passes`, the number of passes over the data, and `n_back`, the number of rollbacks after
+    # steps that were too large.
     result: Message
-    nbytes: int = 0  # bytes of the arrays in the messages that members have sent and received
+    nbytes: int = 0  # total size of the arrays that the peers sent and received
 
-    def __add__(self, other: Trained) -> Trained:
-        return Trained(self.result, self.nbytes + other.nbytes)
+    def __add__(self, other: TrainingResult) -> TrainingResult:
+        return TrainingResult(self.result, self.nbytes + other.nbytes)
 
 
 class EpochEndedError(Exception):
-    """The members have changed, or the fit is over."""
+    """Raised when the membership has changed or the fit has finished."""
 
 
 class Exchange:
-    """A member's side of the exchange.
+    """One peer's endpoint for exchanging arrays in peer-to-peer training.
 
-    - ``point``, shape (d,): where this member continues in a new epoch. Members that join later
-      begin there too.
-    - ``objectives``: the objective after each pass over the rows, as far as this member knows it.
+    - ``point``, shape (d,): the parameters from which this peer resumes in a new epoch. Peers that
+      join later also start from them.
+    - ``objectives``: the objective after each pass over the data, as far as this peer knows it.
     """
 
     def __init__(self, registration: Registration, point: Array) -> None:
@@ -339,7 +342,7 @@ class Exchange:
         self._published: dict[tuple[int, str, int], Message] = {}
 
     def handle(self, message: Message) -> Program[Message]:
-        """Answer another member."""
+        """Handle another peer's request for the current parameters or for a published array."""
         values = message.values
         if values["epoch"] > self._registration.view.epoch:
             yield from self._registration.renew()
@@ -351,37 +354,37 @@ class Exchange:
         return self._published.get(key, Message("moved" if is_over else "wait"))
 
     def join(self) -> Program[None]:
-        """Become a member, and begin where another member is."""
+        """Join the group, starting from a peer's current parameters."""
         registration = self._registration
         yield from registration.join()
-        for member in registration.view.members:
-            if member.number != registration.number:
+        for peer in registration.view.peers:
+            if peer.number != registration.number:
                 message = Message("describe", {"epoch": registration.view.epoch})
-                answer = yield from registration.call(member, message, HOLD_S)
-                if answer is not None:
-                    self.point = answer.arrays["array"].copy()
+                reply = yield from registration.call(peer, message, HOLD_S)
+                if reply is not None:
+                    self.point = reply.arrays["array"].copy()
                     return
 
-    def begin_epoch(self) -> tuple[Member, ...]:
-        """Begin the present epoch, and return its members."""
+    def begin_epoch(self) -> tuple[Peer, ...]:
+        """Switch to the epoch of the latest view, and return its peers."""
         self._epoch = self._registration.view.epoch
         self._published.clear()
-        return self._registration.view.members
+        return self._registration.view.peers
 
     def publish(self, kind: str, number: int, array: Array) -> None:
-        """Let others have an array. They need the last two of a kind at most."""
+        """Make an array available to other peers. Only the last two of each kind are retained."""
         self._published[self._epoch, kind, number] = Message("array", {}, {"array": array})
         self._published.pop((self._epoch, kind, number - 2), None)
 
-    def fetch(self, kind: str, number: int, member: Member) -> Program[Array]:
-        """Wait until a member has published an array, and return it."""
+    def fetch(self, kind: str, number: int, peer: Peer) -> Program[Array]:
+        """Wait until a peer has published an array, and return it."""
         registration = self._registration
-        if member.number == registration.number:
+        if peer.number == registration.number:
             return self._published[self._epoch, kind, number].arrays["array"]
         message = Message("fetch", {"epoch": self._epoch, "kind": kind, "number": number})
-        answer: Message | None = None
-        while answer is None or answer.kind == "wait":
+        reply: Message | None = None
+        while reply is None or reply.kind == "wait":
             if registration.view.epoch != self._epoch or registration.result is not None:
                 raise EpochEndedError
-            answer = yield from registration.call(member, message, HOLD_S, _TRIES)
-        return answer.arrays["array"]
+            reply = yield from registration.call(peer, message, HOLD_S, _TRIES)
+        return reply.arrays["array"]

@@ -1,12 +1,13 @@
-"""The parameter server: members of a run send it updates and get back what to do next.
+"""The parameter server, which receives updates from peers and assigns them their next task.
 
-Two members host each range of the parameters. The *primary* applies each update to the state, and
-sends it to the other, its *replica*, which takes over if the primary dies. The primary does not
-wait for a slow replica, but is at most some updates ahead of it. If these are lost, members make
-them again, since the replica asks for them. A result is final when both hosts have it.
+Each key range of the parameters is hosted by two peers. The *primary* applies each update to its
+state and forwards it to the *replica*, which takes over if the primary dies. Replication is
+asynchronous, but the primary may only be a bounded number of updates ahead. If those updates are
+lost, the replica requests them again and the peers recompute them. A result is only final once both
+hosts have it.
 
-Replicas apply the same updates in the same order, so their state has the same bits. A replica that
-is new or has missed something gets the whole state.
+Both hosts apply the same updates in the same order, so their states are bit-for-bit identical. A
+replica that is new or has missed an update receives a snapshot of the whole state.
 
 References
 ----------
@@ -21,75 +22,76 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import HOLD_S, Member, Program, Registration, Start, Until
+from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Start, Until
 from dask_dml._asynchronous.transport.message import Message, decode, encode
 
-# Updates by which a primary may be ahead of its replica.
-_MOST_AHEAD = 256
+# Maximum number of updates by which a primary may be ahead of its replica.
+_MAX_REPLICA_LAG = 256
 
 _MOVED = Message("moved")
 _WAIT = Message("wait")
 
 
 class ServerState(ABC):
-    """State of a parameter server, which tells members which of their blocks to report on next.
+    """The state of a parameter server, which decides which block each peer reports on next.
 
-    Equal updates in equal order give equal bits.
+    The state is deterministic: the same updates in the same order give identical results.
 
-    - ``staleness``: reports that a block may be ahead of the slowest block. None is no limit.
+    - ``staleness``: the maximum number of reports by which a block may be ahead of the slowest
+      block, or None for no limit.
     """
 
-    result: Message | None = None  # the result of the run when it is over
+    result: Message | None = None  # set once the run has finished
 
     def __init__(self, n_blocks: int, staleness: int | None = None) -> None:
         self._staleness = staleness
-        self._owners = np.full(n_blocks, -1)  # number of the member that has each block
-        self._numbers = np.zeros(n_blocks, int)  # reports of each block
+        self._owners = np.full(n_blocks, -1)  # number of the peer that holds each block
+        self._numbers = np.zeros(n_blocks, int)  # number of reports received for each block
 
     def update(self, message: Message) -> bool:
-        """Apply an update; return False if it was applied before or comes from a former member."""
-        values, member = message.values, message.values["member"]
-        if "blocks" in values:  # of a new member
-            blocks = [block for block in values["blocks"] if self._owners[block] < member]
-            self._owners[blocks] = member
+        """Apply an update. Return False if it is a duplicate or its sender has been replaced."""
+        values, peer = message.values, message.values["member"]
+        if "blocks" in values:  # a new peer is announcing its blocks
+            blocks = [block for block in values["blocks"] if self._owners[block] < peer]
+            self._owners[blocks] = peer
             return bool(blocks)
-        is_from_owner = self._owners[values["block"]] == member
+        is_from_owner = self._owners[values["block"]] == peer
         return self.result is None and is_from_owner and self._take_report(message)
 
-    def is_ready(self, member: int) -> bool:
-        """Whether a member can go on, and need not wait for others."""
-        return self.result is not None or member not in self._owners or self._choose(member)[1]
+    def is_ready(self, peer: int) -> bool:
+        """Whether a peer can proceed without waiting for slower peers."""
+        return self.result is not None or peer not in self._owners or self._choose(peer)[1]
 
     def answer(self, message: Message) -> Message:
-        """Tell a member what to do next."""
-        member = message.values["member"]
+        """Return the reply to a peer: its next task, or the result if the run has finished."""
+        peer = message.values["member"]
         if self.result is not None:
             return self.result
-        return self._next_task(member) if member in self._owners else Message("unknown")
+        return self._next_task(peer) if peer in self._owners else Message("unknown")
 
-    def _choose(self, member: int) -> tuple[int, bool]:
-        """Choose the next block of a member; it may have to wait until others have reported."""
-        own = np.flatnonzero(self._owners == member)
+    def _choose(self, peer: int) -> tuple[int, bool]:
+        """Return a peer's next block, and whether the staleness bound allows it to start now."""
+        own = np.flatnonzero(self._owners == peer)
         block = int(own[np.argmin(self._numbers[own])])
         ahead = self._numbers[block] - self._numbers.min()
         return block, self._staleness is None or bool(ahead < self._staleness)
 
     @abstractmethod
     def _take_report(self, message: Message) -> bool:
-        """Apply the report of a block; return False if it is not the next one."""
+        """Apply a block's report. Return False if it is out of sequence."""
 
     @abstractmethod
-    def _next_task(self, member: int) -> Message:
-        """Return the next block of a member, and what it needs for a report."""
+    def _next_task(self, peer: int) -> Message:
+        """Return a message with a peer's next block and the inputs needed to evaluate it."""
 
     def _parts(self) -> tuple[object, ...]:
-        """Return the objects whose attributes are the state."""
+        """Return the objects whose attributes make up the state."""
         return (self,)
 
     def save(self) -> Message:
-        """Return the whole state: all attributes that are arrays, plain values, or dicts of these.
+        """Return a snapshot of all attributes that are arrays, scalars, strings or dicts.
 
-        Others are the same in all processes.
+        Other attributes are identical in all processes, so they need not be copied.
         """
         values, arrays = {}, {}
         for part in self._parts():
@@ -101,30 +103,30 @@ class ServerState(ABC):
         return Message("state", values, arrays)
 
     def load(self, saved: Message) -> None:
-        """Replace the whole state."""
+        """Restore the state from a snapshot made by `save`."""
         state = {**saved.values, **saved.arrays}
         for part in self._parts():
             vars(part).update((name, state[name]) for name in vars(part) if name in state)
 
 
 class ServerHost:
-    """A member's copy of the parameter server, or of one range of its parameters.
+    """A peer's copy of the parameter server for one key range, as primary or as replica.
 
-    - ``state``: the state at the start of the run, which is the same in all processes.
+    - ``state``: the initial state, which must be identical in all processes.
     """
 
     def __init__(self, registration: Registration, state: ServerState, key_range: int = 0) -> None:
         self.state = state
         self._registration = registration
         self._key_range = key_range
-        self._n_updates = 0  # in the state
-        self._replica: Member | None = None
-        self._lacks_state = True  # whether the replica needs the whole state
-        self._unconfirmed: list[Message] = []  # updates that the replica may lack
+        self._n_updates = 0  # number of updates applied to the state
+        self._replica: Peer | None = None
+        self._needs_snapshot = True  # whether the replica needs a full snapshot
+        self._unconfirmed: list[Message] = []  # updates that the replica has not acknowledged
         self._is_copying = False
 
     def handle(self, message: Message) -> Program[Message]:
-        """Answer a message of another member."""
+        """Handle a message from another peer and return the reply."""
         registration = self._registration
         if message.values["epoch"] > registration.view.epoch:
             yield from registration.renew()
@@ -135,21 +137,21 @@ class ServerHost:
         if message.kind == "update" and self.state.update(message):
             self._n_updates += 1
             self._unconfirmed.append(message)
-            if self._n_updates % _MOST_AHEAD == 0:
-                # Another host may have ended the run, and died before this one heard of it.
+            if self._n_updates % _MAX_REPLICA_LAG == 0:
+                # Another host may have finished the run and died before notifying this one.
                 yield from registration.renew()
         if not (yield from self._replicate()):
             return _MOVED
         if self.state.result is not None:
             yield from registration.finish(self.state.result)
             return self.state.result
-        member = message.values["member"]
-        is_ready = yield Until(lambda: self.state.is_ready(member), HOLD_S)
+        peer = message.values["member"]
+        is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
         if not is_ready or self.state.result is not None:
-            # A member that hears of a result leaves. If the run has ended just now, the result is
-            # not safe yet, and this member may be the host: it has to ask again.
-            if member == registration.number:
-                # Others may have left this process out, and cannot reach it to say so.
+            # A peer exits as soon as it receives the result. If the run finished just now, the
+            # result is not replicated yet and the peer may be the host itself, so it must retry.
+            if peer == registration.number:
+                # Other peers may have excluded this process, and cannot reach it to let it know.
                 yield from registration.renew()
             return _WAIT
         return self.state.answer(message)
@@ -157,61 +159,62 @@ class ServerHost:
     @property
     def _is_primary(self) -> bool:
         first = [host.number for host in self._hosts[:1]]
-        # Once a run is over, the view never changes again, and others may have left.
+        # The view is frozen once the run has finished, so it may list peers that have exited.
         return self._registration.result is None and first == [self._registration.number]
 
     @property
-    def _hosts(self) -> list[Member]:
+    def _hosts(self) -> list[Peer]:
         return self._registration.view.hosts_of(self._key_range)
 
     def _replicate(self) -> Program[bool]:
-        """Have the replica copy all updates, and wait for it if it is too far behind.
+        """Forward pending updates to the replica, and wait if it has fallen too far behind.
 
-        A result has to wait until the replica has it. Returns False if this is not the primary.
+        Once there is a result, this waits until the replica has all updates. Returns False if this
+        host is not the primary.
         """
         registration = self._registration
         while self._is_primary:
             replica = next(iter(self._hosts[1:]), None)
             if replica is None or replica != self._replica:
-                self._replica, self._lacks_state, self._unconfirmed = replica, True, []
+                self._replica, self._needs_snapshot, self._unconfirmed = replica, True, []
             if replica is None:
-                # Another process may have become the primary while this one stood still.
+                # Another process may have become the primary while this one was stalled.
                 epoch = registration.view.epoch
                 yield from registration.renew()
                 if epoch == registration.view.epoch:
                     return True
                 continue
-            is_copied = not (self._lacks_state or self._unconfirmed)
+            is_copied = not (self._needs_snapshot or self._unconfirmed)
             if not (is_copied or self._is_copying):
                 self._is_copying = True
                 yield Start(self._send_copy(replica))
-            is_near = len(self._unconfirmed) <= _MOST_AHEAD and self.state.result is None
+            is_near = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
             if is_copied or is_near:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False
 
-    def _send_copy(self, replica: Member) -> Program[None]:
-        """Send the replica the updates that it lacks, or the whole state."""
+    def _send_copy(self, replica: Peer) -> Program[None]:
+        """Send the replica its missing updates, or a snapshot of the whole state."""
         unconfirmed, n_sent = self._unconfirmed, len(self._unconfirmed)
         values = {
             "key_range": self._key_range,
             "epoch": self._registration.view.epoch,
-            "after": -1 if self._lacks_state else self._n_updates - n_sent,
+            "after": -1 if self._needs_snapshot else self._n_updates - n_sent,
             "n_updates": self._n_updates,
         }
-        lacking = [self.state.save()] if self._lacks_state else unconfirmed
-        arrays = {str(n): np.frombuffer(encode(each), np.uint8) for n, each in enumerate(lacking)}
+        missing = [self.state.save()] if self._needs_snapshot else unconfirmed
+        arrays = {str(n): np.frombuffer(encode(each), np.uint8) for n, each in enumerate(missing)}
         try:
-            answer = yield from self._registration.call(replica, Message("copy", values, arrays))
+            reply = yield from self._registration.call(replica, Message("copy", values, arrays))
         finally:
             self._is_copying = False
-        if unconfirmed is self._unconfirmed:  # there is no other replica by now
-            self._lacks_state = answer is None or answer.kind != "copied"
+        if unconfirmed is self._unconfirmed:  # the replica has not changed in the meantime
+            self._needs_snapshot = reply is None or reply.kind != "copied"
             del unconfirmed[:n_sent]
 
     def _copy(self, message: Message) -> Message:
-        """Store, as the replica, what the primary sends."""
+        """As the replica, apply the updates or the snapshot sent by the primary."""
         values = message.values
         if values["epoch"] < self._registration.view.epoch or self._is_primary:
             return _MOVED
@@ -228,8 +231,8 @@ class ServerHost:
         return Message("copied")
 
 
-class ServerLink:
-    """A member's way to a range of the parameters, whichever process hosts it."""
+class ServerClient:
+    """A peer's client for one key range, which routes messages to the current primary."""
 
     def __init__(self, registration: Registration, key_range: int = 0) -> None:
         self._registration = registration
@@ -238,15 +241,15 @@ class ServerLink:
     def call(
         self, kind: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
     ) -> Program[Message]:
-        """Send a message until the server has answered it.
+        """Send a message to the server, retrying until it replies.
 
-        An update may arrive several times, of which the server applies one. A server that does not
-        know this member, or has lost its state, is told the member's blocks instead. So the answer
-        to any message may be the next task.
+        An update may be delivered several times, but the server applies it only once. If the server
+        does not know this peer, for example after losing its state, the peer announces its blocks
+        instead. The reply to any message may therefore be the peer's next task.
         """
         registration = self._registration
         while registration.result is None:
-            yield from registration.wait_for_members()
+            yield from registration.wait_for_peers()
             view = registration.view
             hosts = view.hosts_of(self._key_range)
             if not hosts:
@@ -254,14 +257,14 @@ class ServerLink:
                 continue
             sender = {"member": registration.number, "epoch": view.epoch}
             message = Message(kind, {**values, **sender, "key_range": self._key_range}, arrays)
-            # The server may wait for its replica, and hold this member back.
-            answer = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
-            if answer is None:
+            # The timeout is longer because the server may wait for its replica or for slower peers.
+            reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
+            if reply is None:
                 continue
-            if answer.kind not in ("unknown", "wait"):
-                return answer
+            if reply.kind not in ("unknown", "wait"):
+                return reply
             kind, values, arrays = "next", {}, {}
-            if answer.kind == "unknown":
+            if reply.kind == "unknown":
                 yield from registration.renew()
                 kind, values = "update", {"blocks": registration.blocks}
         return registration.result

@@ -1,7 +1,7 @@
-"""Runs the programs of members that train together, on workers or on threads of this process.
+"""Runs the programs of training peers, either on Dask workers or in threads of this process.
 
-Each member is a task that lasts as long as the fit and holds some blocks. The task's thread runs
-the member's own program. Threads of the wire run the programs that answer other members.
+Each peer is a task that holds some blocks and lives for the whole fit. The task's thread runs the
+peer's main program, and the transport's threads run the programs that handle incoming requests.
 """
 
 from __future__ import annotations
@@ -18,66 +18,66 @@ from distributed import Worker, get_worker, secede
 from distributed.comm.addressing import get_address_host
 
 from dask_dml._asynchronous.membership import (
-    DIRECTORY,
-    Answerer,
+    RENDEZVOUS,
     Call,
-    Directory,
     OnBlock,
     Program,
     Registration,
+    Rendezvous,
+    Responder,
     Start,
-    Trained,
     Trainer,
+    TrainingResult,
     Until,
 )
-from dask_dml._asynchronous.transport.factory import open_wire
-from dask_dml._asynchronous.transport.message import Handler, Message, Wire, decode, encode
+from dask_dml._asynchronous.transport.factory import open_transport
+from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
-from dask_dml.errors import ClusterError, StaleRunError, WireError
+from dask_dml.errors import ClusterError, StaleRunError, TransportError
 
 T = TypeVar("T")
 
-# Seconds after which a member asks again whether its fit still runs.
+# Interval at which a peer checks whether its fit is still running, in seconds.
 _CHECK_S = 2.0
 
-# Sends a message to the directory, and returns None if there is no answer in time.
-AskDirectory: TypeAlias = Callable[[Message, float], Message | None]
+# Sends a message to the rendezvous and returns the reply, or None on timeout.
+AskRendezvous: TypeAlias = Callable[[Message, float], Message | None]
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterNetwork:
-    """Connects members on Dask workers. The directory is in the scheduler's fault monitor."""
+    """Connects peers on Dask workers. The scheduler's fault monitor hosts the rendezvous."""
 
     run: str
-    phase: int  # distinguishes the fits of one run
-    transport: str  # name of the wire
-    url: str  # address of the broker, for a wire that has one
-    key: bytes = field(repr=False)  # secret of the fit, for a wire that signs its messages
+    phase: int  # distinguishes several fits within one run
+    transport: str  # "tcp", "udp" or "mq"
+    url: str  # address of the message broker, for "mq"
+    key: bytes = field(repr=False)  # the fit's secret key, used to authenticate messages
 
-    def connect(self, handler: Handler) -> tuple[Wire, AskDirectory]:
-        """Connect the member that the present thread runs to others, and to the directory."""
-        # The worker can begin other tasks meanwhile, such as the member of a worker that was lost.
+    def connect(self, handler: Handler) -> tuple[Transport, AskRendezvous]:
+        """Connect the peer in the calling thread to the other peers and to the rendezvous."""
+        # Seceding frees the worker's task slot, for example to host the peer of a lost worker.
         secede()
         worker = get_worker()
         host, security = get_address_host(worker.address), worker.security
-        wire = open_wire(
+        endpoint = open_transport(
             self.transport, host, handler, security=security, key=self.key, url=self.url
         )
-        return wire, partial(self._ask_directory, worker)
+        return endpoint, partial(self._ask_rendezvous, worker)
 
-    def _ask_directory(self, worker: Worker, message: Message, timeout_s: float) -> Message | None:
+    def _ask_rendezvous(self, worker: Worker, message: Message, timeout_s: float) -> Message | None:
         loop: Any = worker.loop
         if loop.asyncio_loop.is_closed():
             return Message("unknown")
-        asking = worker.scheduler.dml_directory(
+        request = worker.scheduler.dml_directory(
             run=self.run, phase=self.phase, message=encode(message)
         )
-        answer = asyncio.run_coroutine_threadsafe(
-            asyncio.wait_for(asking, timeout_s), loop.asyncio_loop
+        future = asyncio.run_coroutine_threadsafe(
+            asyncio.wait_for(request, timeout_s), loop.asyncio_loop
         )
         try:
-            reply = answer.result()
+            reply = future.result()
         except (TimeoutError, OSError):
             return None
         except ClusterError:  # the fit is over
@@ -86,26 +86,26 @@ class ClusterNetwork:
 
 
 class LocalNetwork:
-    """Connects members that are threads of this process, which call each other directly."""
+    """Connects peers that run as threads of this process and call each other directly."""
 
     def __init__(self) -> None:
-        self._directory, self._lock = Directory(), threading.Lock()
-        self._handlers: dict[str, Handler] = {DIRECTORY: self._ask_directory}  # by address
+        self._rendezvous, self._lock = Rendezvous(), threading.Lock()
+        self._handlers: dict[str, Handler] = {RENDEZVOUS: self._ask_rendezvous}  # by address
 
-    def _ask_directory(self, message: Message) -> Message:
+    def _ask_rendezvous(self, message: Message) -> Message:
         with self._lock:
-            return self._directory.handle(message)
+            return self._rendezvous.handle(message)
 
-    def connect(self, handler: Handler) -> tuple[Wire, AskDirectory]:
-        """Connect the member that the present thread runs; see `ClusterNetwork`."""
-        wire = LocalWire(f"thread {threading.get_ident()}", self._handlers)
-        self._handlers[wire.address] = handler
-        return wire, partial(wire.call, DIRECTORY)
+    def connect(self, handler: Handler) -> tuple[Transport, AskRendezvous]:
+        """Connect the peer in the calling thread; see `ClusterNetwork.connect`."""
+        endpoint = LocalTransport(f"thread {threading.get_ident()}", self._handlers)
+        self._handlers[endpoint.address] = handler
+        return endpoint, partial(endpoint.call, RENDEZVOUS)
 
 
 @dataclass(frozen=True)
-class LocalWire(Wire):
-    """Calls other threads, as long as their members are connected."""
+class LocalTransport(Transport):
+    """An in-process transport that calls the handler of a connected peer directly."""
 
     address: str
     handlers: dict[str, Handler]
@@ -121,38 +121,42 @@ class LocalWire(Wire):
 Network: TypeAlias = ClusterNetwork | LocalNetwork
 
 
-class MemberProcess:
-    """Runs the programs of one member, of which only one advances at any time."""
+class PeerRunner:
+    """Runs the programs of one peer. A lock ensures that only one of them advances at a time."""
 
     def __init__(self, blocks: Mapping[int, Block], network: Network, worker: str) -> None:
         self._blocks = blocks
         self._worker = worker
         self._turn = threading.Condition(threading.Lock())
-        self._handle: Answerer | None = None
-        self._wire, self._ask_directory = network.connect(self.answer)
+        self._request_handler: Responder | None = None
+        self._transport, self._ask_rendezvous = network.connect(self.handle_message)
         self._since_check = Stopwatch()
         self._n_steps = 0
         self.busy_s = 0.0
-        self.nbytes = 0  # of the arrays in messages that were sent and their answers
+        self.nbytes = 0  # total size of the arrays in sent messages and their replies
 
     def train(self, trainer: Trainer) -> Message:
         """Train until the fit is over, and return its result."""
         try:
-            registration = Registration(self._worker, self._wire.address, tuple(self._blocks))
-            self._handle, program = trainer.programs(registration)
+            registration = Registration(self._worker, self._transport.address, tuple(self._blocks))
+            self._request_handler, program = trainer.programs(registration)
             return self._run(program)
         finally:
-            self._wire.close()
+            self._transport.close()
 
-    def answer(self, message: Message) -> Message:
-        """Answer a message of another member."""
-        return Message("moved") if self._handle is None else self._run_beside(self._handle(message))
+    def handle_message(self, message: Message) -> Message:
+        """Handle a message from another peer and return the reply."""
+        return (
+            Message("moved")
+            if self._request_handler is None
+            else self._run_secondary(self._request_handler(message))
+        )
 
-    def _run_beside(self, program: Program[Any]) -> Any:
-        """Run a program beside the member's own, which hears by itself that the fit has ended."""
+    def _run_secondary(self, program: Program[Any]) -> Any:
+        """Run a secondary program, leaving it to the main program to detect that the fit ended."""
         try:
             return self._run(program)
-        except (StaleRunError, WireError):
+        except (StaleRunError, TransportError):
             return Message("moved")
 
     def _run(self, program: Program[T]) -> T:
@@ -166,7 +170,7 @@ class MemberProcess:
                     value: T = end.value
                     return value
                 finally:
-                    self.busy_s += watch.seconds  # a parameter server computes here
+                    self.busy_s += watch.seconds  # includes the parameter server's computation
                     self._turn.notify_all()
                 if isinstance(step, Until):
                     result = self._turn.wait_for(step.condition, step.timeout_s)
@@ -180,10 +184,11 @@ class MemberProcess:
     def _perform(self, step: Call | OnBlock | Start) -> Any:
         if isinstance(step, OnBlock):
             if self._since_check.seconds > _CHECK_S:
-                # Dask shows how far this member is, but cannot cancel a task that runs.
+                # This message reports progress to Dask. Its reply also reveals whether the fit was
+                # interrupted, which we must check because Dask cannot cancel a running task.
                 values = {"worker": self._worker, "steps": self._n_steps / len(self._blocks)}
-                found = self._ask_directory(Message("view", values), _CHECK_S)
-                if found is not None and found.kind == "unknown":
+                status = self._ask_rendezvous(Message("view", values), _CHECK_S)
+                if status is not None and status.kind == "unknown":
                     raise StaleRunError("the fit that this task belongs to was interrupted")
                 self._since_check = Stopwatch()
             watch = Stopwatch()
@@ -192,42 +197,42 @@ class MemberProcess:
             self._n_steps += 1
             return result
         if isinstance(step, Start):
-            threading.Thread(target=self._run_beside, args=(step.program,), daemon=True).start()
+            threading.Thread(target=self._run_secondary, args=(step.program,), daemon=True).start()
             return None
         message = step.message
-        if step.to == DIRECTORY:
+        if step.to == RENDEZVOUS:
             if message.kind == "accuse":
-                obstacle = self._wire.find_obstacle(message.values["address"])
-                message = replace(message, values={**message.values, "obstacle": obstacle})
-            return self._ask_directory(message, step.timeout_s)
-        if step.to == self._wire.address:
-            return self.answer(message)
-        answer = self._wire.call(step.to, message, step.timeout_s)
-        for sent in filter(None, (message, answer)):
+                connection_error = self._transport.get_connection_error(message.values["address"])
+                message = replace(message, values={**message.values, "obstacle": connection_error})
+            return self._ask_rendezvous(message, step.timeout_s)
+        if step.to == self._transport.address:
+            return self.handle_message(message)
+        reply = self._transport.call(step.to, message, step.timeout_s)
+        for sent in filter(None, (message, reply)):
             self.nbytes += sum(array.nbytes for array in sent.arrays.values())
-        return answer
+        return reply
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingQuery(Query[Trained]):
-    """Makes each shard a member of a fit until the fit is over."""
+class TrainingQuery(Query[TrainingResult]):
+    """A query that runs each shard as a peer until training has finished."""
 
     trainer: Trainer
     network: Network
 
-    is_joint = True
-    is_aggregate = True  # members exchange gradients and parameters
+    is_collective = True
+    is_aggregate = True  # peers only exchange gradients and parameters
 
-    def answer_shard(
+    def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[Trained]:
-        """Train with all other members."""
+    ) -> ShardResult[TrainingResult]:
+        """Run this shard as a peer, and return the result of the training."""
         own = {block.number: block for block in blocks}
-        process = MemberProcess(own, self.network, worker)
-        # Steps may go too far before they are taken back.
+        process = PeerRunner(own, self.network, worker)
+        # A step that is too large may overflow before it is rolled back, which is harmless.
         with single_threaded_blas(), np.errstate(over="ignore", invalid="ignore"):
             result = process.train(self.trainer)
         first, *others = own
-        nodes = [((0, first), Trained(result, process.nbytes))]
-        nodes += [((0, number), Trained(result)) for number in others]
+        nodes = [((0, first), TrainingResult(result, process.nbytes))]
+        nodes += [((0, number), TrainingResult(result)) for number in others]
         return ShardResult(nodes, process.busy_s, worker)

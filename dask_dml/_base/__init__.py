@@ -1,1 +1,1 @@
-"""What all estimators share: the base class, the runtime, persistence and output containers."""
+"""Code shared by all estimators: the base class, the runtime, persistence and `set_output`."""

@@ -1,6 +1,6 @@
-"""The base of all estimators: rows in, a run of rounds, and the attributes that tell of it.
+"""The base class of all estimators, which opens the data, runs the fit and records its history.
 
-Most kinds of models call `train` and `ask`. Others open a run with `_open_run`.
+Most models only need `train` and `ask`. Models that need more control call `_open_run` directly.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.checkpoint import Checkpoint, CheckpointKeeper, describe_fit
-from dask_dml._engine.data_summary import Survey, SurveyQuery, TargetEncoder, TargetKind
+from dask_dml._engine.checkpoint import Checkpoint, CheckpointManager, describe_fit
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder, TargetKind
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.loop import Listener, RunSpec, run
+from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
 from dask_dml._engine.solver import S, Solver
 from dask_dml._monitoring.history import Diagnosis, History, diagnose
-from dask_dml._monitoring.stages import Call, followed
+from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 
-# How raw rows become those that a model in a pipeline knows.
+# This hint is for users who pass raw data directly to the final estimator of a pipeline.
 _LAST_STEP = "The last step of a pipeline takes model[:-1].transform(X)"
 
 P = ParamSpec("P")
@@ -56,62 +56,71 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Run:
-    """One call of `fit`, with the blocks of its rows in reach."""
+    """The resources of one call to `fit`: its data, executor, checkpoints and callbacks."""
 
     source: Source
     executor: Executor
     run_id: str
-    keeper: CheckpointKeeper | None
+    checkpoints: CheckpointManager | None
     history: History
-    listeners: Sequence[Listener]  # the history is one of them
+    callbacks: Sequence[Callback]  # includes the history
     plan: TrainingPlan
     max_iter: int
     tol: float
 
-    def survey(self, query: SurveyQuery) -> RoundResult[Any]:
-        """Survey the rows, and compare them with those of the checkpoint."""
-        survey = self.executor.ask(query)
-        if survey.total.weight <= 0.0:
+    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
+        """Compute the data summary, and check it against the checkpoint if there is one."""
+        summary = self.executor.ask(query)
+        if summary.total.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
-        if self.keeper is not None:
-            self.keeper.check_data(survey.total)
-        return survey
+        if self.checkpoints is not None:
+            self.checkpoints.check_data(summary.total)
+        return summary
 
     def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
-        """Describe the rounds of a solver for listeners."""
+        """Create the `RunSpec` that callbacks receive with the events of this fit."""
         chunks, n_columns = self.source.row_chunks, len(self.source.feature_names)
         size = sum(chunks), n_columns, len(chunks)
         return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
 
     def train(
-        self, solver: Solver[Any], spec: RunSpec, survey: RoundResult[Any], passes: float = 1.0
+        self, solver: Solver[Any], spec: RunSpec, summary: RoundResult[Any], passes: float = 1.0
     ) -> tuple[Any, float]:
-        """Run the rounds of a solver; see `run`."""
-        return run(solver, self.executor, spec, survey, self.listeners, passes, self.keeper)
+        """Run the solver until it stops; see `run`."""
+        return run(solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints)
 
 
 @with_parameters
 class RunParameters:
-    """Parameters of all estimators.
+    """Mixin with the constructor parameters that all estimators share.
 
     Parameters
     ----------
     runtime : Runtime or None
-        Where to run; None is the current Dask client if there is one, otherwise this process.
+        Where to run. None uses the current Dask client if there is one, otherwise this process.
     callbacks : sequence of callable
         Functions that are called with every event of the fit.
     checkpoint : Checkpoint, path, URL or None
-        Where to keep checkpoints. If a fit is interrupted, the same call resumes it, and ends with
-        the same bits as a fit without interruption.
+        Where to write checkpoints. If a fit is interrupted, repeating the same call resumes it, and
+        the result is bit-for-bit identical to that of an uninterrupted fit.
+
+    Examples
+    --------
+    >>> from dask_dml.core import Estimator, RunParameters, with_parameters
+    >>> @with_parameters
+    ... class Model(RunParameters, Estimator):
+    ...     tol: float = 1e-6
+    >>> sorted(Model().get_params())
+    ['callbacks', 'checkpoint', 'runtime', 'tol']
     """
 
     runtime: Runtime | None = None
-    callbacks: Sequence[Listener] = ()
+    callbacks: Sequence[Callback] = ()
     checkpoint: Checkpoint | str | Path | None = None
 
 
-def undone_on_error(method: Callable[P, T]) -> Callable[P, T]:
-    """Have a method restore all attributes of its object if it fails or is interrupted."""
+def rollback_on_error(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a method to roll back its object's attributes if it raises or is interrupted."""
 
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -128,43 +137,64 @@ def undone_on_error(method: Callable[P, T]) -> Callable[P, T]:
 
 
 class Estimator(Storable):
-    """Base of the estimators.
+    """Base class for all estimators.
 
     Attributes
     ----------
     n_features_in_ : int
     feature_names_in_ : ndarray of shape (p,)
-        Names of the columns, if they have any.
+        Names of the features seen during fit. Only defined if the features have names.
     n_iter_ : int
     n_passes_ : float
-        Passes over the full data.
+        Number of passes over the full data.
     history_ : DataFrame
-        One row for each round.
+        One row per round.
     faults_ : DataFrame
-        One row for each thing that happened to the workers.
+        One row per fault event, such as a lost worker.
+
+    Examples
+    --------
+    This estimator needs nothing but the data summary, so its solver stops immediately.
+
+    >>> from dask_dml.core import CONVERGED, Estimator, RunParameters, Solver, State
+    >>> from dask_dml.core import train, with_parameters
+    >>> class Finished(Solver):
+    ...     def start(self):
+    ...         return State(reason=CONVERGED)
+    >>> @with_parameters
+    ... class Centroid(RunParameters, Estimator):
+    ...     def fit(self, X, y=None):
+    ...         def make_solver(summary):
+    ...             self.center_ = summary.mean
+    ...             return Finished()
+    ...         train(self, make_solver, X)
+    ...         return self
+    >>> model = Centroid().fit([[1.0, 10.0], [3.0, 30.0]])
+    >>> model.center_.tolist(), model.n_features_in_
+    ([2.0, 20.0], 2)
     """
 
     runtime: Runtime | None
-    callbacks: Sequence[Listener]
+    callbacks: Sequence[Callback]
     checkpoint: Checkpoint | str | Path | None
 
     _target_kind: ClassVar[TargetKind] = TargetKind.NONE
-    # Whether y may have several columns, each of which is a target.
-    _takes_columns: ClassVar[bool] = False
+    # Whether the estimator supports multi-output targets, that is, a y with several columns.
+    _is_multi_output: ClassVar[bool] = False
 
     def diagnose(self) -> Diagnosis:
-        """Say what slowed or disturbed the last fit, and what to change.
+        """Report what slowed down or disrupted the last fit, and how to fix it.
 
         Returns
         -------
         Diagnosis
-            A tuple of findings, the most important one first, which prints as sentences. It is
-            empty if there was nothing.
+            A tuple of findings, most important first, that prints as sentences. It is empty if
+            there were no problems.
 
         Raises
         ------
         IncompatibleError
-            If the model was loaded, since its history is not saved.
+            If the model was loaded from a store, since the history is not saved.
 
         Examples
         --------
@@ -178,24 +208,24 @@ class Estimator(Storable):
                 f"{type(self).__name__}.diagnose() needs the history of the fit, which is not kept "
                 "in a saved model, and this one was loaded: call it before you save the model"
             )
-        return diagnose(self.history_, self.faults_, self._has_plan)
+        return diagnose(self.history_, self.faults_, self._supports_plan)
 
     def report(
         self, path: str | PathLike[str], X: Any = None, y: Any = None, sample_weight: Any = None
     ) -> None:
-        """Write a page about this model and its last fit; see `dask_dml.write_report`."""
-        # Late, as few fits need it.
+        """Write an HTML report on this model and its last fit; see `dask_dml.write_report`."""
+        # Imported lazily, because most fits never write a report.
         from dask_dml.inspection._report import write_report
 
         write_report(self, path, X, y, sample_weight)
 
     def __getstate__(self) -> dict[str, Any]:
-        # The graph of a lazy attribute, such as `labels_`, holds training rows or futures.
+        # Drop lazy attributes such as `labels_`, whose task graphs hold training data or futures.
         state = super().__getstate__()
         return {name: value for name, value in state.items() if not is_dask_collection(value)}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        # Unlike a pickle, a copy keeps lazy attributes.
+        # Unlike pickling, copying keeps the lazy attributes.
         copied = memo[id(self)] = copy(self)
         copied.__dict__.update(deepcopy(vars(self), memo))
         return copied
@@ -203,7 +233,7 @@ class Estimator(Storable):
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
         tags.input_tags.sparse = True
-        tags.target_tags.multi_output = self._takes_columns
+        tags.target_tags.multi_output = self._is_multi_output
         return tags
 
     # -- running ----------------------------------------------------------------------------
@@ -213,7 +243,7 @@ class Estimator(Storable):
 
     @property
     def _max_iter(self) -> int:
-        """Most iterations; 100 if the parameter is None, as in scikit-learn's Ridge, or missing."""
+        """The iteration limit, or 100 if `max_iter` is missing or None (as in sklearn's Ridge)."""
         max_iter: int | None = getattr(self, "max_iter", None)
         return 100 if max_iter is None else max_iter
 
@@ -227,23 +257,24 @@ class Estimator(Storable):
         may_fetch: bool = True,
         is_fit: bool = True,
     ) -> Iterator[Run]:
-        """Choose where to compute, and hold the blocks of some rows there for a while.
+        """Choose where to compute, and keep the data loaded there for the ``with`` block.
 
-        A fit keeps checkpoints, and sets the attributes that all estimators have. `Runtime` knows
-        what ``needs_rows`` and ``stays_for`` mean; by default, the estimator needs whole rows. If
-        it ``may_fetch``, small data is fetched from a cluster, since it is fitted sooner here.
+        If ``is_fit``, this also manages checkpoints and sets the common fitted attributes. See
+        `Runtime.arrange_columns` for ``needs_rows`` and ``stays_for``; by default, the estimator
+        needs all features of a sample on one worker. If ``may_fetch``, small data is fetched from
+        the cluster, because fitting it in this process is faster.
         """
         name, runtime = type(self).__name__, self._runtime()
         needs_rows = name if needs_rows is None else needs_rows
         tol: float | None = getattr(self, "tol", None)
         limits = self._max_iter, -math.inf if tol is None else tol
         with ExitStack() as opened:
-            call = opened.enter_context(self._followed(is_fit))
+            call = opened.enter_context(self._track_call(is_fit))
             call.begin("reading the rows")
             source, history = rows.source(self), call.history
             run_id = history.run_id if is_fit else new_run_id()
             source, history.layout = runtime.arrange_columns(source, needs_rows, stays_for)
-            keeper = self._make_keeper(source, run_id, history) if is_fit else None
+            checkpoints = self._make_checkpoint_manager(source, run_id, history) if is_fit else None
             small = load_into_this_process(source) if self.runtime is None and may_fetch else None
             executor: Executor
             if small is None:
@@ -256,20 +287,27 @@ class Estimator(Storable):
             history.where = "in this process" if is_local else "on a cluster"
             if small is not None:
                 megabytes = sum(source.block_nbytes) / 1e6
-                history.where += f", sooner than a cluster: {megabytes:.2g} MB"
-            if not (runtime.plan.is_in_step or executor.is_resident):
+                history.where += f", faster than a cluster: {megabytes:.2g} MB"
+            if not (runtime.plan.is_synchronous or executor.is_resident):
                 gigabytes = sum(source.block_nbytes) / 1e9
                 raise IncompatibleError(
                     f"a {runtime.plan.name} fit keeps all rows in memory, and {gigabytes:.3g} GB "
                     "are too large for it: add workers, or use the default topology and "
                     "consistency, which read rows again in each round"
                 )
-            if keeper is not None:
-                opened.enter_context(keeper)
+            if checkpoints is not None:
+                opened.enter_context(checkpoints)
             chunks = source.row_chunks
             call.size = sum(chunks), len(source.feature_names), len(chunks)
             yield Run(
-                source, executor, run_id, keeper, history, call.listeners, runtime.plan, *limits
+                source,
+                executor,
+                run_id,
+                checkpoints,
+                history,
+                call.callbacks,
+                runtime.plan,
+                *limits,
             )
         if not is_fit:
             return
@@ -277,56 +315,56 @@ class Estimator(Storable):
         self.history_, self.faults_ = history.frame(), history.faults_frame()
         self._history = history
 
-    def _followed(self, is_fit: bool = True) -> AbstractContextManager[Call]:
-        """Show the stages of a method; only those of fits go to the callbacks."""
-        return followed(self, self._runtime(), self.callbacks if is_fit else ())
+    def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
+        """Report the progress of a method call. User callbacks are included only for fits."""
+        return track_call(self, self._runtime(), self.callbacks if is_fit else ())
 
     def _set_columns(self, rows: Rows, n_columns: int) -> None:
-        """Set the attributes that describe the columns of a fit."""
+        """Set `n_features_in_` and `feature_names_in_`."""
         self.n_features_in_ = n_columns
         if rows.names is not None:
             self.feature_names_in_ = np.asarray(rows.names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
 
-    def _make_keeper(
+    def _make_checkpoint_manager(
         self, source: Source, run_id: str, history: History
-    ) -> CheckpointKeeper | None:
-        """Open the checkpoint that the user wants, which keeps the fit of one target."""
-        place, name = self.checkpoint, type(self).__name__
-        if place is None:
+    ) -> CheckpointManager | None:
+        """Open the user's checkpoint location, if any. Multi-output fits are not supported."""
+        location, name = self.checkpoint, type(self).__name__
+        if location is None:
             return None
         shape = np.shape(getattr(source, "y", ()))
         if len(shape) == 2:
             raise IncompatibleError(
-                f"{name}(checkpoint=...) keeps the fit of one target, and y has shape {shape}: "
+                f"{name}(checkpoint=...) supports only one target, but y has shape {shape}: "
                 "leave the checkpoint out, or fit each column by itself"
             )
         fit = describe_fit(name, self._plain_params(), source.row_chunks, source.feature_names)
-        place = place if isinstance(place, Checkpoint) else Checkpoint(place)
-        return CheckpointKeeper(place, fit, run_id, history)
+        location = location if isinstance(location, Checkpoint) else Checkpoint(location)
+        return CheckpointManager(location, fit, run_id, history)
 
     def _expected_rounds(self, source: Source) -> int:
-        """Estimate the rounds of a fit, which decide how much moving of blocks pays off."""
+        """Estimate the number of rounds, which determines whether moving blocks pays off."""
         return USUAL_ROUNDS
 
     # -- arguments --------------------------------------------------------------------------
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "checkpoint" and isinstance(value, str) and without_secrets(value) != value:
-            value = Checkpoint(value)  # scikit-learn shows all arguments, and this hides secrets
+            value = Checkpoint(value)  # its repr hides secrets, which scikit-learn would print
         super().__setattr__(name, value)
 
     def _check_arguments(self) -> None:
-        """Refuse arguments that are wrong or do not go together, before any data is read."""
+        """Raise an error for invalid or incompatible parameters, before any data is read."""
         check_parameters(self)
-        listeners, place = self.callbacks, self.checkpoint
-        has_functions = isinstance(listeners, Sequence) and all(map(callable, listeners))
-        has_place = isinstance(place, Checkpoint | str | Path | None)
+        callbacks, location = self.callbacks, self.checkpoint
+        has_functions = isinstance(callbacks, Sequence) and all(map(callable, callbacks))
+        has_location = isinstance(location, Checkpoint | str | Path | None)
         for name, is_valid, wanted in (
             ("runtime", isinstance(self.runtime, Runtime | None), "a dask_dml.Runtime or None"),
             ("callbacks", has_functions, "a list of functions of an event"),
-            ("checkpoint", has_place, "a path, a URL, a dask_dml.Checkpoint or None"),
+            ("checkpoint", has_location, "a path, a URL, a dask_dml.Checkpoint or None"),
         ):
             if not is_valid:
                 raise wrong_argument(self, name, wanted, TypeError)
@@ -334,22 +372,25 @@ class Estimator(Storable):
             self._check_plan(self.runtime.plan)
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
-        """Refuse a way of training together that the estimator does not have, for some reason."""
+        """Raise an `IncompatibleError` if the estimator does not support this training plan.
+
+        ``reason`` replaces the estimator's name in the message as the cause of the restriction.
+        """
         if not plan.is_default:
             raise IncompatibleError(
-                f"{reason or type(self).__name__} needs sums in step, but the runtime asks for "
+                f"{reason or type(self).__name__} needs synchronous sums, but the runtime asks for "
                 f"{plan.name}: use the default topology, consistency and aggregation"
             )
 
-    def _has_plan(self, plan: TrainingPlan) -> bool:
-        """Return whether the estimator can train together in this way."""
+    def _supports_plan(self, plan: TrainingPlan) -> bool:
+        """Return whether the estimator supports this training plan."""
         try:
             self._check_plan(plan)
         except IncompatibleError:
             return False
         return True
 
-    # -- rows after the fit -----------------------------------------------------------------
+    # -- prediction and transformation ------------------------------------------------------
 
     def _map_rows(
         self,
@@ -358,7 +399,7 @@ class Estimator(Storable):
         dtype: Any,
         width: int | tuple[int, ...] = 0,
     ) -> Any:
-        """Apply a function to blocks of whole rows, with the columns of the fit; see `map_rows`."""
+        """Check X against the training features and apply a function per block; see `map_rows`."""
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
             raise IncompatibleError(
@@ -381,7 +422,7 @@ class Estimator(Storable):
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
     ) -> Any:
-        """Apply a function to the partitions of opened rows; see `map_frame`."""
+        """Apply a function to each partition of a Dask DataFrame; see `map_frame`."""
         columns: Any = None
         if width:
             columns = self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
@@ -390,14 +431,14 @@ class Estimator(Storable):
         return mapped
 
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
-        """Apply a function to all features, where their owners are if they have some."""
+        """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
         features = rows.dataset.X if rows.is_pinned else rows.features(self)
         self._check_width(features.shape[1])
-        keep, found = self._keep_with_owners(rows.X), function(features)
-        return found if keep is None else keep(found)
+        keep, result = self._pin_to_parties(rows.X), function(features)
+        return result if keep is None else keep(result)
 
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
-        """Open rows, and compare the names of their columns with those of the fit."""
+        """Open the input data, and check its feature names against those seen during fit."""
         check_is_fitted(self)
         rows = open_rows(X, y, sample_weight)
         if rows.dataset is None:
@@ -406,47 +447,51 @@ class Estimator(Storable):
             self._check_dataset(rows.dataset)
         return rows
 
-    def _keep_with_owners(self, X: Any) -> Callable[[da.Array], da.Array] | None:
-        """Return a function that computes blocks of rows at their owners, if X has such rows."""
-        if not getattr(X, "block_owners", ()):
+    def _pin_to_parties(self, X: Any) -> Callable[[da.Array], da.Array] | None:
+        """Return a function that pins each block of an array to the party that holds those rows.
+
+        Returns None unless the rows of X are split between parties.
+        """
+        if not getattr(X, "block_parties", ()):
             return None
-        return partial(X.keep_with_owners, self._runtime().site(X.owners))
+        return partial(X.pin_to_parties, self._runtime().site(X.owners))
 
     def _column_names(self) -> tuple[str, ...]:
-        """Return the names of the fit's columns, for messages."""
+        """Return the feature names seen during fit, or default names, for use in messages."""
         names = getattr(self, "feature_names_in_", None)
         return tuple(map(str, default_names(self.n_features_in_) if names is None else names))
 
     def _check_names(self, X: Any) -> None:
-        """Compare column names with those of the fit, and warn or refuse as scikit-learn does."""
+        """Check the feature names against those seen during fit, as scikit-learn does."""
         columns = getattr(X, "columns", None)
         fitted = getattr(self, "feature_names_in_", None)
         if columns is None or (fitted is not None and [*columns] == [*fitted]):
             return
         try:
-            # An empty frame has the names; slicing a dask frame would compute a partition.
+            # Pass an empty DataFrame with the same columns, because slicing a Dask DataFrame would
+            # compute a partition.
             _check_feature_names(self, pd.DataFrame(columns=columns), reset=False)
         except ValueError as error:
             advice = f"Give {type(self).__name__} the columns it was fitted on. {_LAST_STEP}"
             raise DataError(f"{str(error).rstrip()}\n{advice}") from None
 
     def _check_dataset(self, dataset: Any) -> None:
-        """Refuse a dataset whose columns differ from those of the fit, or are in another order."""
+        """Raise a `DataError` unless the dataset has the training features, in the same order."""
         self._check_width(dataset.n_columns)
         fitted = getattr(self, "feature_names_in_", dataset.feature_names)
-        for j, (name, found) in enumerate(zip(fitted, dataset.feature_names, strict=True)):
-            if str(name) != found:
+        for j, (name, actual) in enumerate(zip(fitted, dataset.feature_names, strict=True)):
+            if str(name) != actual:
                 raise DataError(
-                    f"column {j} of {dataset.url} is {found!r}, and that of the fit was {name!r}: "
+                    f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
                     f"give {type(self).__name__} the columns of its fit, in order"
                 )
-        # Columns may have no names, so the positions of the owners' columns are compared as well.
+        # The features may have default names, so also check the column range of each party.
         known = {} if self._ownership is None else self._ownership.columns
         for owner in getattr(dataset, "owners", ()) if known else ():
             start, stop = known.get(owner.name, owner.columns)
             if (start, stop) != owner.columns:
                 raise DataError(
-                    f"owner {owner.name!r} has columns {owner.columns[0]} to "
+                    f"party {owner.name!r} has columns {owner.columns[0]} to "
                     f"{owner.columns[1] - 1} of {dataset.url}, and had {start} to {stop - 1} in "
                     "the fit: open the stores in the order of the fit"
                 )
@@ -461,18 +506,19 @@ class Estimator(Storable):
 
 
 class WeightedClasses(Estimator):
-    """Base of the classifiers that weight classes.
+    """Base class for classifiers that support ``class_weight``.
 
     Parameters
     ----------
     class_weight : dict, "balanced" or None
-        Factor on the weights of each class; "balanced" gives all classes the same total weight.
+        Multiplier of the sample weights for each class. "balanced" gives every class the same total
+        weight.
     """
 
     class_weight: Any
 
-    # Classes that must have rows with a positive weight.
-    _fewest_classes: ClassVar[int] = 2
+    # The minimum number of classes that must have samples with a positive weight.
+    _min_classes: ClassVar[int] = 2
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
@@ -480,9 +526,9 @@ class WeightedClasses(Estimator):
         if not (isinstance(given, dict | None) or (isinstance(given, str) and given == "balanced")):
             raise wrong_argument(self, "class_weight", "a dict, 'balanced' or None")
 
-    def _encode_target(self, survey: Survey) -> tuple[Survey, TargetEncoder]:
-        """Apply `class_weight`: return the survey with it, and the encoder of labels."""
-        classes, n_classes, n_rows = survey.classes, len(survey.class_rows), survey.n_rows
+    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, TargetEncoder]:
+        """Apply `class_weight`, and return the reweighted data summary and the label encoder."""
+        classes, n_classes, n_rows = summary.classes, len(summary.class_rows), summary.n_rows
         if classes.dtype.kind in "iuf" and n_classes > n_rows / 2 > 10:
             warnings.warn(
                 f"y has {n_classes:,} different numbers in {n_rows:,} rows: if it is an amount "
@@ -490,37 +536,38 @@ class WeightedClasses(Estimator):
                 UserWarning,
                 stacklevel=2,
             )
-        factors = self._class_factors(survey)
+        factors = self._class_factors(summary)
         if factors is not None:
-            # The means and variances of the columns stay as they are.
-            class_weight = survey.class_weight * factors
+            # Rescale the moments with the total weight, so that the feature means and variances
+            # do not change.
+            class_weight = summary.class_weight * factors
             weight = float(class_weight.sum())
-            ratio = weight / survey.weight
-            survey = replace(
-                survey,
+            ratio = weight / summary.weight
+            summary = replace(
+                summary,
                 class_weight=class_weight,
                 weight=weight,
-                moment1=survey.moment1 * ratio,
-                moment2=survey.moment2 * ratio,
+                moment1=summary.moment1 * ratio,
+                moment2=summary.moment2 * ratio,
             )
-        present = classes[survey.class_weight > 0.0].tolist()
-        if len(present) < self._fewest_classes:
-            found = "only one class" if present else "none"
+        present = classes[summary.class_weight > 0.0].tolist()
+        if len(present) < self._min_classes:
+            contents = "only one class" if present else "none"
             raise DataError(
-                f"{type(self).__name__} needs samples of {self._fewest_classes} or more classes in "
-                f"y with a positive weight, but the data contains {found}: found {present} of "
+                f"{type(self).__name__} needs samples of {self._min_classes} or more classes in "
+                f"y with a positive weight, but the data contains {contents}: found {present} of "
                 f"{classes[:10].tolist()}"
             )
-        return survey, TargetEncoder(classes, factors)
+        return summary, TargetEncoder(classes, factors)
 
-    def _class_factors(self, survey: Survey) -> Array | None:
-        """Return the factor on the weights of each class, shape (K,)."""
-        given, classes = self.class_weight, survey.classes
+    def _class_factors(self, summary: DataSummary) -> Array | None:
+        """Return the sample weight multiplier of each class, shape (K,), or None if unweighted."""
+        given, classes = self.class_weight, summary.classes
         if given is None:
             return None
         if isinstance(given, str):
-            share = np.where(survey.class_weight > 0.0, survey.class_weight, np.inf)
-            return np.asarray(survey.class_weight.sum() / (len(classes) * share))
+            totals = np.where(summary.class_weight > 0.0, summary.class_weight, np.inf)
+            return np.asarray(summary.class_weight.sum() / (len(classes) * totals))
         unknown = [label for label in given if label not in classes]
         if unknown:
             raise ValueError(
@@ -535,22 +582,22 @@ class WeightedClasses(Estimator):
 
 def train(
     estimator: Estimator,
-    make_solver: Callable[[Survey], Solver[S]],
+    make_solver: Callable[[DataSummary], Solver[S]],
     X: Any,
     y: Any = None,
     sample_weight: Any = None,
 ) -> S:
-    """Run a solver on all rows, and return its last state.
+    """Run a solver on the data, and return its final state.
 
-    The estimator gets the attributes that `Estimator` documents.
+    This also sets the fitted attributes that are listed in `Estimator`.
 
     Parameters
     ----------
     estimator : Estimator
-        It says where to run, who listens and where checkpoints go.
+        The estimator being fitted. It provides the runtime, callbacks and checkpoint location.
     make_solver : callable
-        Makes the solver from a `Survey` of the rows, which has the means and variances of the
-        columns, for example.
+        Creates the solver from a `DataSummary`, which includes the mean and variance of each
+        feature.
     X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
         Features of shape (n, p).
     y, sample_weight : array-like, dask array or Series of shape (n,), optional
@@ -558,17 +605,41 @@ def train(
     Raises
     ------
     DataError
-        If the rows have values that are missing or infinite; the message names the column.
+        If the data contains missing or infinite values. The message names the column.
     ClusterError
         If the cluster cannot run a fit.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.core import CONVERGED, Estimator, Query, RunParameters, Solver, State
+    >>> from dask_dml.core import train, with_parameters
+    >>> class SumOfSquares(Query):
+    ...     def __call__(self, block):
+    ...         return np.sum(block.X**2)
+    >>> class OneRound(Solver):
+    ...     def start(self):
+    ...         return State()
+    ...     def ask(self, state):
+    ...         return SumOfSquares()
+    ...     def tell(self, state, query, answer):
+    ...         return State(value=float(answer), n_iter=1, reason=CONVERGED)
+    >>> @with_parameters
+    ... class Model(RunParameters, Estimator):
+    ...     pass
+    >>> model = Model()
+    >>> train(model, lambda summary: OneRound(), [[1.0], [2.0], [3.0]]).value
+    14.0
+    >>> model.n_iter_
+    1
     """
     estimator._check_arguments()
     with estimator._open_run(open_rows(X, y, sample_weight)) as opened:
-        query = SurveyQuery(estimator._target_kind, opened.source.feature_names)
-        survey = opened.survey(query)
+        query = DataSummaryQuery(estimator._target_kind, opened.source.feature_names)
+        summary = opened.summarize(query)
         spec = opened.describe(type(estimator).__name__)
         state: S
-        state, passes = opened.train(make_solver(survey.total), spec, survey)
+        state, passes = opened.train(make_solver(summary.total), spec, summary)
     estimator.n_iter_, estimator.n_passes_ = state.n_iter, passes
     return state
 
@@ -581,7 +652,22 @@ def ask(
     sample_weight: Any = None,
     steps: Sequence[Step] = (),
 ) -> A:
-    """Return the answer of all rows to a query, after some steps; see `train` for the rows."""
+    """Evaluate a query on the data with a fitted estimator's runtime, and return the total.
+
+    The ``steps`` are run on every block first. See `train` for the accepted inputs.
+
+    Examples
+    --------
+    >>> from dask_dml.core import Query, ask
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> class ColumnTotals(Query):
+    ...     def __call__(self, block):
+    ...         return block.X.sum(axis=0)
+    >>> X, y = [[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1]
+    >>> model = LogisticRegression().fit(X, y)
+    >>> ask(model, ColumnTotals(), X, y).tolist()
+    [6.0]
+    """
     rows = estimator._open_rows(X, y, sample_weight)
     with estimator._open_run(rows, is_fit=False) as opened:
         estimator._check_width(len(opened.source.feature_names))

@@ -1,4 +1,4 @@
-"""Tells which estimators take lazy data, and converts it to pandas, NumPy or SciPy for the rest."""
+"""Detects which estimators accept lazy data, and loads the data into memory for the others."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import is_dask_frame, settle_frames, unwrap_array
+from dask_dml._data.dask_collections import freeze_frames, is_dask_frame, unwrap_array
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.errors import IncompatibleError
 
 
 def takes_lazy_data(value: Any) -> bool:
-    """Return whether all estimators in a value, such as a pipeline or a grid, are made for Dask.
+    """Return whether every estimator in ``value`` (a pipeline or grid, say) accepts Dask data.
 
-    These are the classes of this package and of modules such as ``xgboost.dask``, with subclasses.
+    That is true of classes from this package and from modules such as ``xgboost.dask``, and of
+    their subclasses.
     """
     if isinstance(value, Mapping):
         return takes_lazy_data([*value.values()])
@@ -40,26 +41,26 @@ def takes_lazy_data(value: Any) -> bool:
     modules = {name for kind in type(value).__mro__ for name in kind.__module__.split(".")}
     if modules.isdisjoint({"dask", "dask_dml", "dask_ml"}):
         return False
-    # Wrappers and searches convert the data for the estimators in them.
+    # Wrappers and searches convert the data for their inner estimators themselves.
     converts = isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer)
     return converts or takes_lazy_data(value.get_params(deep=False))
 
 
 def to_memory(*given: Any) -> list[Any]:
-    """Compute lazy values together, as pandas, NumPy or SciPy objects; return others as they are.
+    """Compute lazy values together into pandas, NumPy or SciPy objects; pass others through.
 
-    A dataset becomes its features: a DataFrame if they are dense and have names.
+    A dataset is replaced by its features, as a DataFrame if they are dense and have names.
     """
     opened = [_open(values) for values in given]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
-    # Without optimisation, what the graphs share is computed once.
+    # Graph optimization is disabled, so that tasks shared between the values run only once.
     tasks = [np.array(opened[n].to_delayed(optimize_graph=False)).tolist() for n in lazy]
     computed = list(given)
     for n, parts in zip(lazy, run(tasks, is_local=False) if tasks else (), strict=True):
         if is_dask_frame(opened[n]):
             from dask.dataframe.dispatch import concat
 
-            computed[n] = concat(parts)  # which, unlike pandas, unites the categories
+            computed[n] = concat(parts)  # unlike pandas.concat, this merges the categories
         else:
             rows = open_rows(given[n])
             names = None if rows.dataset is None else rows.names
@@ -68,7 +69,7 @@ def to_memory(*given: Any) -> list[Any]:
 
 
 def as_standard(X: Any, names: Any = None) -> Any:
-    """Convert a block of codes to a CSR matrix, and a dense block with names to a DataFrame."""
+    """Convert a `CategoricalBlock` to CSR, and a dense array to a DataFrame if it has names."""
     if isinstance(X, CategoricalBlock):
         return X.to_csr()
     is_named = names is not None and isinstance(X, np.ndarray)
@@ -76,7 +77,7 @@ def as_standard(X: Any, names: Any = None) -> Any:
 
 
 def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Add a dataset's sample weights to the fit parameters, unless those already have weights."""
+    """Add a dataset's sample weights to the fit parameters, unless they already include weights."""
     name, last = "sample_weight", estimator
     if weights is None or any(key.endswith(name) for key in params):
         return dict(params)
@@ -88,7 +89,7 @@ def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> di
     if has_fit_parameter(last, name):
         return {**params, prefix + name: weights}
     if not takes_lazy_data(last):
-        message = f"{type(last).__name__}.fit takes no {name}, so it ignores those of the dataset"
+        message = f"{type(last).__name__}.fit takes no {name}, so it ignores the dataset's weights"
         warnings.warn(message, UserWarning, stacklevel=2)
     return dict(params)
 
@@ -96,14 +97,14 @@ def route_weights(estimator: Any, weights: Any, params: Mapping[str, Any]) -> di
 def _open(values: Any) -> Any:
     """Return lazy values as a dask collection, and other values unchanged."""
     if is_dask_frame(values):
-        return settle_frames(values)[0]
+        return freeze_frames(values)[0]
     rows = open_rows(values) if hasattr(values, "feature_names") else None
     if rows is None or rows.dataset is None:
         is_array = isinstance(values, da.Array) or hasattr(values, "chunks")
         return unwrap_array(values, "X") if is_array else values
     if hasattr(values, "owners"):
         raise IncompatibleError(
-            f"rows of {values.url} stay with their owners, and code of other packages needs them "
+            f"rows of {values.url} must stay with their parties, but other packages need them "
             "in this process: use an estimator of dask_dml and the name of a score"
         )
     return values.X

@@ -1,8 +1,8 @@
-"""Functions that read files and frames, which may take long and so show what they do."""
+"""Public versions of `read_frame` and `ingest`, which report progress because they can be slow."""
 
 from dask_dml._data.io import ingest as ingestion
 from dask_dml._data.io import read_frame as frames
-from dask_dml._monitoring.stages import shown
+from dask_dml._monitoring.stages import with_progress
 
-read_frame = shown(frames.read_frame, "reading the files")
-ingest = shown(ingestion.ingest, "reading the table")
+read_frame = with_progress(frames.read_frame, "reading the files")
+ingest = with_progress(ingestion.ingest, "reading the table")

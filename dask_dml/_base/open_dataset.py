@@ -1,4 +1,4 @@
-"""Opening a dataset, or the stores of several owners as one dataset."""
+"""Opens a dataset, or joins the stores of several parties into one federated dataset."""
 
 from __future__ import annotations
 
@@ -51,78 +51,91 @@ def open_dataset(
     *,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Dataset | OwnedDataset | JoinedRows:
-    """Open a dataset that `write_dataset` or `ingest` wrote, or join the stores of several owners.
+    """Open a dataset written by `write_dataset` or `ingest`, or join the stores of several parties.
 
     Parameters
     ----------
     store : str, Path or zarr store, or a list of two or more
-        A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. A list has the
-        store of each owner, who holds some of the columns or some of the rows. The other
-        parameters, except ``storage_options``, apply to lists only.
+        A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. For federated
+        learning, pass a list with one store per party, where each party holds some of the columns
+        or some of the rows. All other parameters except ``storage_options`` apply only to lists.
     join : {"id", "rows"}
-        "id": the owners have other columns of the same rows. Rows are matched by the ids that
-        `write_dataset` or `ingest` wrote. Rows whose id is missing at one owner are left out; the
-        log and ``alignment`` count them.
-        "rows": the owners have other rows with the same columns, which are matched by name.
+        "id": the parties hold different columns of the same rows. Rows are matched by the ids that
+        `write_dataset` or `ingest` stored. Rows whose id is missing at any party are dropped, and
+        their number is reported in the log and in ``alignment``.
+        "rows": the parties hold different rows with the same columns, which are matched by name.
     owners : sequence of str, optional
-        Names of the owners, in the order of the stores. Naming an owner pins its data to its own
-        workers: those with a Dask resource of that name, or else those whose name equals it or
-        begins with it and a ``-``, ``_``, ``.`` or ``/``. Without a client, this process reads all
-        data. By default owners are named after their stores, and are not pinned.
+        Names of the parties, in the same order as the stores. Naming a party pins its data to its
+        own workers. These are the workers with a Dask resource of that name or, failing that, the
+        workers whose name equals it or starts with it followed by ``-``, ``_``, ``.`` or ``/``.
+        Without a client, this process reads all the data. By default, parties are named after
+        their stores and are not pinned.
     key : bytes or str, optional
-        A secret of the owners, from 1 to 64 bytes. Ids are then compared as keyed hashes. Workers
-        of a pinned owner compute them, so its ids stay with them. Only with ``join="id"``.
+        A secret of 1 to 64 bytes shared by the parties. If given, ids are compared as keyed hashes.
+        A pinned party's workers compute the hashes, so its raw ids never leave them. Only used with
+        ``join="id"``.
     target : str, optional
-        Owner whose target is used. By default it is the first owner who has one; owners must agree
-        on the targets of common ids. Only with ``join="id"``.
+        The party whose target is used. Defaults to the first party that has one; the parties must
+        agree on the targets of their common ids. Only used with ``join="id"``.
     storage_options : dict, optional
-        Options of a URL's filesystem, such as ``{"key": ..., "secret": ...}``, as in pandas and
-        Dask. With a list, they apply to all stores that are URLs. They are sent to workers.
+        Filesystem options for a URL, such as ``{"key": ..., "secret": ...}``, as in pandas and
+        Dask. With a list, they apply to every store that is a URL. They are sent to the workers.
 
     Returns
     -------
     Dataset, OwnedDataset or JoinedRows
-        An `OwnedDataset` joins columns; its rows are in the order of the target's owner. A
-        `JoinedRows` has the rows of all stores, one store after the other.
+        An `OwnedDataset` joins the parties' columns, with the rows in the order of the party that
+        holds the target. A `JoinedRows` concatenates the rows of all stores.
 
     Raises
     ------
     StoreFormatError
-        If the store is missing, foreign, incomplete, damaged or of a newer format; the message says
-        which.
+        If the store is missing, incomplete, corrupt, in a newer format or not written by this
+        package. The message says which.
     StoreError
-        If the store refuses access or does not answer, or workers of a pinned owner cannot read it.
+        If the store denies access or does not respond, or a pinned party's workers cannot read it.
     NoWorkersError
-        If a pinned owner has no worker.
+        If a pinned party has no worker.
     IncompatibleError
-        If arguments do not go together, such as ``storage_options`` and a local folder.
+        If the arguments are incompatible, such as ``storage_options`` with a local directory.
     DataError
-        If ids are missing, repeated, of different kinds or without a match, if two owners have a
-        column of the same name or different targets, or if nobody has a target. With
-        ``join="rows"``, if columns, types, kinds of target or weights of the stores differ.
+        If ids are missing, duplicated, of different types or have no matches, if two parties have a
+        column with the same name or disagree on the target, or if no party has a target. With
+        ``join="rows"``, if the stores differ in their columns, dtypes, type of target or weights.
 
     Notes
     -----
-    This process matches the ids, or their hashes, and sends row numbers to the workers. If all rows
-    of an owner match, in the same order and blocks, its blocks are read as they are stored.
-    Otherwise each joined block is assembled from all blocks that have some of its rows.
+    This process matches the ids (or their hashes) and sends row indices to the workers. If all of a
+    party's rows match, in the same order and with the same blocks, its blocks are read as stored.
+    Otherwise each joined block is assembled from every stored block that contains some of its rows.
 
-    Pinning and hashing are no protection from attackers: whoever runs other code on the same
-    cluster can read the workers' data, and whoever knows ``key`` can hash guessed ids.
+    Pinning and hashing do not protect against attackers. Anyone who can run code on the cluster can
+    read the workers' data, and anyone who knows ``key`` can hash guessed ids.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import dask_dml as dml
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     store = f"{directory}/train.zarr"
+    ...     _ = dml.write_dataset(store, [[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]], [0, 1, 0])
+    ...     dataset = dml.open_dataset(store)
+    ...     dataset.X.compute().tolist()
+    [[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]]
     """
     if not isinstance(store, list | tuple):
         given = {"join": join, "owners": owners, "key": key, "target": target}
         for name, value in given.items():
             if value is not None:
                 raise IncompatibleError(
-                    f"open_dataset({name}=...) needs the stores of several owners, and got one "
+                    f"open_dataset({name}=...) needs the stores of several parties, but got one "
                     f"store: leave it out, or give a list, [{without_secrets(repr(store))}, ...]"
                 )
         return open_store(store, storage_options)
     if len(store) < 2:
         raise IncompatibleError(
             f"open_dataset joins a list of two or more stores, and {len(store)} were given: give "
-            "the stores of all owners, or one store that is not in a list"
+            "the stores of all parties, or one store that is not in a list"
         )
     if join not in ("id", "rows"):
         raise IncompatibleError(
@@ -136,21 +149,21 @@ def open_dataset(
         )
     check_options(storage_options, store, "store")
     from dask_dml._data.parties.join import (
-        Site,
-        check_owner_names,
+        PartyReader,
+        check_party_names,
+        default_party_names,
         join_rows,
         join_stores,
-        name_owners,
     )
 
-    site = Site(is_pinned=False)
+    site = PartyReader(is_pinned=False)
     if owners is None:
-        owners = name_owners(store, storage_options)
+        owners = default_party_names(store, storage_options)
     else:
         from dask_dml._distributed.client import current_client
         from dask_dml._distributed.party_workers import pinned_site
 
-        check_owner_names(owners, len(store))
+        check_party_names(owners, len(store))
         site = pinned_site(owners, current_client())
     stores = dict(zip(owners, store, strict=True))
     if join == "rows":

@@ -1,8 +1,8 @@
-"""Saved models: arrays and JSON, for all columns or for the columns of one owner.
+"""Saves and loads models as arrays plus JSON, either whole or as one slice per party.
 
-A `Storable` estimator declares its fitted arrays, and is saved with its parameters. Transformers
-are saved with all that they hold. Nothing is pickled, and `load_model` makes only objects of the
-classes that `_find_class` knows, whatever a store asks for.
+A `Storable` estimator declares its fitted arrays, which are saved along with its parameters.
+Transformers are saved with all their attributes. Nothing is pickled, and `load_model` only
+instantiates classes from an allowlist (see `_get_class`), whatever the store contains.
 """
 
 from __future__ import annotations
@@ -21,56 +21,63 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import ODD_CONTENT, DaskDMLError, IncompatibleError, StoreFormatError
+from dask_dml.errors import (
+    MALFORMED_CONTENT_ERRORS,
+    DaskDMLError,
+    IncompatibleError,
+    StoreFormatError,
+)
 
 WHOLE, SLICE, PIPELINE = "model", "model-slice", "pipeline"
 
-# Packages whose public estimators can be saved. The later ones take longer to import.
+# The public estimators of these packages can be saved. The slowest to import are listed last.
 _PACKAGES = (
     "linear_model", "cluster", "decomposition", "ensemble", "naive_bayes",
     "preprocessing", "impute", "compose", "feature_extraction.text",
 )  # fmt: skip
-# Parts of our transformers that have no class of their own here.
+# These scikit-learn classes are used inside our transformers, and have no counterpart here.
 _PARTS = {
     "Pipeline": "sklearn.pipeline",
     "FunctionTransformer": "sklearn.preprocessing",
     "MissingIndicator": "sklearn.impute",
 }
-# Classes of other objects in transformers: the module, and the arguments that make an object again.
+# Transformers may also contain these classes. Each maps to its module and to a function that
+# extracts the constructor arguments from an instance.
 _OBJECTS: dict[str, tuple[str, Callable[[Any], tuple[Any, ...]]]] = {
     "BSpline": ("scipy.interpolate", attrgetter("t", "c", "k", "extrapolate")),
     "CategoricalDtype": ("pandas", attrgetter("categories", "ordered")),
     "Index": ("pandas", lambda index: (index.tolist(), str(index.dtype))),
 }
-# Only the owner of the target may see these: the parameter `class_weight`, for one, names classes.
+# Only the party that holds the target may see these attributes. The parameters are among them
+# because `class_weight`, for example, reveals the classes.
 _OF_TARGET = ("parameters", "classes", "gap", "n_iter", "n_passes")
 
 
 @dataclass(frozen=True)
 class Ownership:
-    """The owners of a model's columns."""
+    """Records which party holds which features of a model."""
 
-    fit: str  # unique identifier of the fit
-    # First column of each owner, and the one after its last; owners from left to right.
+    fit: str  # unique ID of the fit
+    # The half-open column range (start, stop) of each party, in column order.
     columns: Mapping[str, tuple[int, int]]
-    # Owner of the target, whose slice also has the intercept, the classes and the parameters.
+    # The party that holds the target. Its slice includes the intercept, classes and parameters.
     target: str
 
     def describe(self, owner: str) -> str:
-        """Name an owner and its columns, for messages."""
+        """Describe a party and its columns for an error message."""
         start, stop = self.columns[owner]
-        return f"owner {owner!r}, columns {start} to {stop - 1}"
+        return f"party {owner!r}, columns {start} to {stop - 1}"
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
-        """Convert back from a dict of the attributes, whose columns may have any order."""
+        """Create an instance from its JSON form, restoring the order of the column ranges."""
         spans = sorted(values["columns"].items(), key=lambda item: tuple(item[1]))
         columns = {owner: (start, stop) for owner, (start, stop) in spans}
         return cls(values["fit"], columns, values["target"])
 
 
 class Saved(NamedTuple):
-    """The stored form of a fitted model: arrays, and attributes that JSON can hold."""
+    """The serialized form of a fitted model: arrays plus JSON-serializable attributes."""
 
     arrays: dict[str, NDArray[Any]]
     attributes: dict[str, Any]
@@ -87,21 +94,34 @@ def save(
     Parameters
     ----------
     model : estimator or sklearn.pipeline.Pipeline
-        All steps of a pipeline must be estimators of this package. `load_model` reads it again.
+        The model, which `load_model` can read back. Every step of a pipeline must be an estimator
+        from this package.
     store : str, Path or zarr store
     overwrite : bool
-        Replace an existing store, once the new one is complete.
+        Whether to replace an existing store. It is replaced only once the new one is complete.
     storage_options : dict, optional
-        Options of a URL's filesystem, such as credentials; see `write_dataset`.
+        Filesystem options for a URL, such as credentials; see `write_dataset`.
 
     Raises
     ------
     IncompatibleError
-        If the model, or a step of it, is not an estimator of this package.
+        If the model, or one of its steps, is not an estimator from this package.
     StoreExistsError
         If the store exists and ``overwrite`` is False.
     sklearn.exceptions.NotFittedError
         If the model is not fitted.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> model = LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 0, 1, 1])
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     dml.save(model, f"{directory}/model.zarr")
+    ...     loaded = dml.load_model(f"{directory}/model.zarr")
+    >>> loaded.coef_.tolist() == model.coef_.tolist()
+    True
     """
     saved = model if isinstance(model, Saved) else saved_form(model)
     # Imported here because zarr is slow to import.
@@ -140,28 +160,40 @@ def _cannot_save(model: Any) -> IncompatibleError:
 
 
 def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> Any:
-    """Read a model that `dask_dml.save` or an estimator's `save` wrote.
+    """Load a model that was written by `dask_dml.save` or by an estimator's `save` method.
 
     Parameters
     ----------
     store : str, Path or zarr store, or a list of them
-        A list names the slices of all owners of a model's columns, in any order.
+        To reassemble a federated model, pass a list with the slices of all parties, in any order.
     storage_options : dict, optional
-        Options of a URL's filesystem, such as credentials; see `write_dataset`. With a list,
-        they apply to all stores that are URLs.
+        Filesystem options for a URL, such as credentials; see `write_dataset`. With a list, they
+        apply to every store that is a URL.
 
     Returns
     -------
     estimator or sklearn.pipeline.Pipeline
-        Fitted, with the default runtime, checkpoint and callbacks. The slice of a single owner has
-        that owner's columns of `coef_`, and cannot predict.
+        The fitted model, with the default runtime, checkpoint and callbacks. A single party's slice
+        contains only that party's columns of `coef_`, and cannot predict.
 
     Raises
     ------
     StoreFormatError
-        If the store holds no model, or one of another format, or a damaged slice.
+        If the store contains no model, a model in another format, or a corrupt slice.
     IncompatibleError
-        If a list is not made of the slices of all owners, each once, from one fit.
+        If a list does not contain exactly one slice per party, all from the same fit.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> model = LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 0, 1, 1])
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     model.save(f"{directory}/model.zarr")
+    ...     loaded = dml.load_model(f"{directory}/model.zarr")
+    >>> loaded.predict([[0.0], [3.0]]).tolist()
+    [0, 1]
     """
     # Imported here because zarr is slow to import.
     from dask_dml._data.zarr.atomic_write import load_arrays
@@ -169,22 +201,22 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
 
     check_options(storage_options, store, "store")
     is_list = isinstance(store, list | tuple)
-    found = [
+    loaded = [
         (without_secrets(each), Saved(*load_arrays(each, options_of(each, storage_options))))
         for each in (store if is_list else [store])
     ]
     try:
-        return _restore(join_slices(found) if is_list else found[0][1])
+        return _restore(join_slices(loaded) if is_list else loaded[0][1])
     except DaskDMLError:
         raise
-    except ODD_CONTENT as error:
+    except MALFORMED_CONTENT_ERRORS as error:
         raise StoreFormatError(
             f"{without_secrets(store)} does not hold a model that this version reads: {error!r}"
         ) from error
 
 
 def _restore(saved: Saved) -> Any:
-    """Make the estimator or pipeline that `saved_form` has described."""
+    """Rebuild an estimator or pipeline from the output of `saved_form`."""
     arrays, attributes = saved
     kind = attributes.get("kind")
     if kind == PIPELINE:
@@ -199,40 +231,40 @@ def _restore(saved: Saved) -> Any:
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
     if "state" in attributes:
         return from_json({name: attributes[name] for name in ("estimator", "state")}, arrays)
-    # Only the slice of the target's owner has the parameters.
+    # A slice has no parameters unless it belongs to the party that holds the target.
     parameters = attributes["parameters"] or {}
-    estimator = _find_class(attributes["estimator"])
+    estimator = _get_class(attributes["estimator"])
     return estimator(**{k: from_json(v) for k, v in parameters.items()})._restore(saved)
 
 
-def _find_class(name: str) -> Any:
-    """Return a public estimator of this package, or a class of `_PARTS`."""
+def _get_class(name: str) -> Any:
+    """Look up a class by name among this package's public estimators and `_PARTS`."""
     if name in _PARTS:
         return getattr(import_module(_PARTS[name]), name)
     for package in _PACKAGES:
         module = import_module(f"dask_dml.{package}")
-        found = getattr(module, name) if name in module.__all__ else None
-        if isinstance(found, type) and issubclass(found, BaseEstimator):
-            return found
+        candidate = getattr(module, name) if name in module.__all__ else None
+        if isinstance(candidate, type) and issubclass(candidate, BaseEstimator):
+            return candidate
     raise LookupError(f"there is no estimator {name!r}")
 
 
-# -- slices of owners ---------------------------------------------------------------------------
+# -- per-party slices ---------------------------------------------------------------------------
 
 
 def slice_of(model: Saved, owner: str) -> Saved:
-    """Return the part of a model that belongs to one owner.
+    """Return the part of a saved model that belongs to one party.
 
-    It has the owner's columns of the coefficients and their names. Everything else, such as the
-    intercept, is in the slice of the target's owner.
+    A slice contains the party's coefficients and feature names. Everything else, such as the
+    intercept, goes into the slice of the party that holds the target.
     """
     ownership = model.attributes.get("ownership", {"columns": {}})
     owners = ownership["columns"]
     if owner not in owners:
-        had = f"columns of {', '.join(map(repr, owners))}" if owners else "no owners' columns"
+        had = f"columns of {', '.join(map(repr, owners))}" if owners else "no parties' columns"
         raise IncompatibleError(
             f"{model.attributes['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
-            "of those owners, or leave owner out to save the whole model"
+            "of those parties, or leave owner out to save the whole model"
         )
     start, stop = owners[owner]
     arrays = {"coef": np.ascontiguousarray(model.arrays["coef"][..., start:stop])}
@@ -248,45 +280,47 @@ def slice_of(model: Saved, owner: str) -> Saved:
 
 
 def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
-    """Put all slices of a model together, given the store and the content of each, in any order."""
-    found: dict[str, tuple[str, Saved]] = {}
+    """Reassemble a model from all of its slices, given as (store, content) pairs in any order."""
+    by_party: dict[str, tuple[str, Saved]] = {}
     ownership: Ownership | None = None
-    for at, saved in slices:
+    for url, saved in slices:
         arrays, attributes = saved
         if attributes["kind"] != SLICE:
             raise IncompatibleError(
-                f"{at} holds a whole model, and not the slice of an owner: load it alone, with "
-                f"load_model({at!r})"
+                f"{url} holds a whole model, and not the slice of a party: load it alone, with "
+                f"load_model({url!r})"
             )
         own, owner = Ownership.from_json(attributes["ownership"]), attributes["owner"]
         ownership = ownership or own
         if own != ownership:
             raise IncompatibleError(
-                f"{slices[0][0]} and {at} hold slices of different fits, {ownership.fit} and "
+                f"{slices[0][0]} and {url} hold slices of different fits, {ownership.fit} and "
                 f"{own.fit}: give slices that were saved after the same fit"
             )
-        if owner in found:
+        if owner in by_party:
             raise IncompatibleError(
-                f"{found[owner][0]} and {at} both hold the slice of {ownership.describe(owner)}: "
-                "give each slice once"
+                f"{by_party[owner][0]} and {url} both hold the slice of "
+                f"{ownership.describe(owner)}: give each slice once"
             )
         (start, stop), width = ownership.columns[owner], arrays["coef"].shape[-1]
         if width != stop - start:
             raise StoreFormatError(
-                f"{at} has coefficients for {width} columns, but {ownership.describe(owner)}, "
+                f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
                 f"needs {stop - start}: the store was changed; save the model again"
             )
-        found[owner] = at, saved
+        by_party[owner] = url, saved
     if ownership is None:
-        raise IncompatibleError("load_model([]) has nothing to load: give the slices of all owners")
-    missing = [ownership.describe(owner) for owner in ownership.columns if owner not in found]
+        raise IncompatibleError(
+            "load_model([]) has nothing to load: give the slices of all parties"
+        )
+    missing = [ownership.describe(owner) for owner in ownership.columns if owner not in by_party]
     if missing:
         raise IncompatibleError(
             f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
             f"slices of {', '.join(map(repr, ownership.columns))}"
         )
-    in_order = [found[owner][1] for owner in ownership.columns]
-    arrays, attributes = found[ownership.target][1]
+    in_order = [by_party[owner][1] for owner in ownership.columns]
+    arrays, attributes = by_party[ownership.target][1]
     whole = {key: value for key, value in attributes.items() if key != "owner"} | {"kind": WHOLE}
     if whole["feature_names"] is not None:
         whole["feature_names"] = [n for each in in_order for n in each.attributes["feature_names"]]
@@ -298,7 +332,7 @@ def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
 
 
 class SavedWhole:
-    """Mixin of transformers, which are saved with all their attributes."""
+    """Mixin for transformers, which are saved with all of their attributes."""
 
     def _saved(self) -> Saved:
         check_is_fitted(self)
@@ -307,37 +341,38 @@ class SavedWhole:
 
 
 class Storable(BaseEstimator):
-    """Base of estimators that can be saved in a Zarr store.
+    """Base class for estimators that can be saved to a Zarr store.
 
-    A subclass names its fitted arrays, and other fitted numbers, without the underscore at the end.
-    Numbers may be nan.
+    A subclass lists its fitted arrays in ``_fitted`` and its other fitted numbers, which may be
+    nan, in ``_fitted_numbers``. Both use the attribute names without the trailing underscore.
     """
 
     _fitted: tuple[str, ...] = ("coef", "intercept")
     _fitted_numbers: tuple[str, ...] = ("gap", "n_iter", "n_passes")
-    # Set after a fit of several owners' columns; the slice's owner if only one slice was loaded.
+    # `_ownership` is set if the features were split between parties. `_slice_owner` is set if only
+    # one party's slice was loaded.
     _ownership: Ownership | None = None
     _slice_owner: str | None = None
 
-    if not TYPE_CHECKING:  # otherwise mypy would accept all names
+    if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
 
         def __getattr__(self, name: str) -> Any:
-            """Explain why a loaded model lacks an attribute that it had after its fit."""
+            """Raise a helpful error when a loaded model lacks a fitted attribute."""
             is_loaded = "n_features_in_" in vars(self) and "history_" not in vars(self)
             if is_loaded and name.endswith("_") and not hasattr(type(self), name):
                 raise AttributeError(
                     f"{type(self).__name__}.{name} is not kept in a saved model, and this one was "
                     "loaded: read it before you save the model, or fit again"
                 )
-            return super().__getattribute__(name)  # raises the usual error, or that of a property
+            return super().__getattribute__(name)  # raises the usual or the property's error
 
     @property
     def owner_columns_(self) -> dict[str, tuple[int, int]]:
-        """First column of each owner, and the one after its last; after a fit of `OwnedDataset`."""
+        """The column range (start, stop) of each party. Only set by a fit on an `OwnedDataset`."""
         if self._ownership is None:
             raise AttributeError(
                 f"{type(self).__name__} has owner_columns_ after a fit of the columns of several "
-                "owners, open_dataset([...], join='id')"
+                "parties, open_dataset([...], join='id')"
             )
         return dict(self._ownership.columns)
 
@@ -355,14 +390,14 @@ class Storable(BaseEstimator):
         store, overwrite, storage_options
             See `dask_dml.save`.
         owner : str, optional
-            One of `owner_columns_`: save only the slice of this owner, that is its columns of
-            `coef_` and their names. Intercept, classes and parameters are in the slice of the
-            target's owner. `load_model` puts the slices of all owners together.
+            A key of `owner_columns_`. If given, only this party's slice is saved: its columns of
+            `coef_` and their names. The intercept, classes and parameters are in the slice of the
+            party that holds the target. `load_model` reassembles the slices of all parties.
 
         Raises
         ------
         IncompatibleError
-            If `owner` has no columns of this model, or the model is a slice itself.
+            If `owner` holds no features of this model, or the model is itself a slice.
         """
         saved = self._saved()
         save(saved if owner is None else slice_of(saved, owner), store, overwrite, storage_options)
@@ -373,7 +408,7 @@ class Storable(BaseEstimator):
         arrays = {name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted}
         numbers = {name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted_numbers}
         idle = {name: getattr(self, name) for name in sorted(names_without_effect(self))}
-        plain = str | int | float | np.generic | None  # but no objects such as a RandomState
+        plain = str | int | float | np.generic | None  # excludes objects such as a RandomState
         parameters = {name: as_json(name, v) for name, v in idle.items() if isinstance(v, plain)}
         attributes = {
             "kind": WHOLE,
@@ -392,7 +427,7 @@ class Storable(BaseEstimator):
         return Saved(arrays, attributes)
 
     def _restore(self, saved: Saved) -> Self:
-        """Set the fitted attributes from what `save` wrote; a slice may lack some of them."""
+        """Set the fitted attributes from the saved form. A slice may lack some of them."""
         arrays, attributes = saved
         if (labels := attributes["classes"]) is not None:
             self.classes_ = np.asarray(labels["values"], dtype=labels["dtype"])
@@ -414,7 +449,7 @@ class Storable(BaseEstimator):
         return self
 
     def _check_whole(self, action: str) -> None:
-        """Refuse an action of a model that is not fitted, or is one owner's slice."""
+        """Raise an error if the model is not fitted, or is only one party's slice."""
         check_is_fitted(self)
         if self._ownership is not None and self._slice_owner is not None:
             raise IncompatibleError(
@@ -425,29 +460,29 @@ class Storable(BaseEstimator):
             )
 
     def _plain_params(self) -> dict[str, Any]:
-        """Return the arguments that affect the result, as JSON can hold them.
+        """Return the parameters that affect the result, in JSON-serializable form.
 
-        Equal arguments are equal JSON, by which a checkpoint recognises its fit.
+        Equal parameters must give equal JSON, because checkpoints use it to identify their fit.
         """
-        others = {"runtime", "checkpoint", "callbacks"} | names_without_effect(self)
-        found = {}
+        ignored = {"runtime", "checkpoint", "callbacks"} | names_without_effect(self)
+        params = {}
         for name, value in self.get_params(deep=False).items():
             if isinstance(value, dict):
                 value = dict(sorted(value.items(), key=repr))
             elif isinstance(value, tuple | np.ndarray):
                 value = list(value)
-            if name not in others:
-                found[name] = as_json(name, value)
-        return found
+            if name not in ignored:
+                params[name] = as_json(name, value)
+        return params
 
 
 # -- JSON ---------------------------------------------------------------------------------------
 
 
 def as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None = None) -> Any:
-    """Convert a parameter, a fitted transformer or a part of it to what JSON can hold.
+    """Convert a parameter, a fitted transformer or one of its attributes to a JSON-ready value.
 
-    The fitted arrays of models within a transformer are added to ``arrays``.
+    If the transformer contains fitted models, their arrays are added to ``arrays``.
     """
     if isinstance(value, np.generic):
         value = value.item()
@@ -481,7 +516,7 @@ def as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None = None
 def _estimator_as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None) -> Any:
     kind = type(value).__name__
     try:
-        known = _find_class(kind)
+        known = _get_class(kind)
     except LookupError:
         raise _cannot_save(value) from None
     if issubclass(known, SavedWhole) or kind in _PARTS:
@@ -501,7 +536,7 @@ def _estimator_as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | 
 
 
 def from_json(value: Any, arrays: Mapping[str, NDArray[Any]] | None = None) -> Any:
-    """Convert back from `as_json`."""
+    """Rebuild a value from the output of `as_json`."""
     if isinstance(value, list):
         return [from_json(item, arrays) for item in value]
     if not isinstance(value, dict):
@@ -511,9 +546,9 @@ def from_json(value: Any, arrays: Mapping[str, NDArray[Any]] | None = None) -> A
         return _restore(Saved(own, value["model"]))
     if "parameters" in value:
         parameters = {key: from_json(item) for key, item in value["parameters"].items()}
-        return _find_class(value["estimator"])(**parameters)
+        return _get_class(value["estimator"])(**parameters)
     if "estimator" in value:
-        made = object.__new__(_find_class(value["estimator"]))
+        made = object.__new__(_get_class(value["estimator"]))
         vars(made).update(from_json(value["state"], arrays))
         return made
     if "array" in value:
@@ -531,7 +566,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "float": float,
     "items": dict,
     "made": lambda parts: _make(*parts),
-    "list": list,  # lists of transformers were written so at first
+    "list": list,  # an earlier format stored lists of transformers under this key
     "set": set,
     "slice": lambda ends: slice(*ends),
     "tuple": tuple,

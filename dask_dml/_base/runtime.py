@@ -1,4 +1,4 @@
-"""`Runtime` says where a fit runs; callbacks receive the events that this module exports."""
+"""`Runtime`, which configures where and how a fit runs. The event classes are re-exported here."""
 
 from __future__ import annotations
 
@@ -24,69 +24,72 @@ from dask_dml._utils.paths import refuse_url
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:
-    from dask_dml._data.parties.federated_dataset import Owner
-    from dask_dml._data.parties.join import Site
+    from dask_dml._data.parties.federated_dataset import Party
+    from dask_dml._data.parties.join import PartyReader
 
 __all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
 
 
 @dataclass(frozen=True, repr=False)
 class Runtime:
-    """Place of a fit: a Dask cluster or this process.
+    """Where and how a fit runs: on a Dask cluster or in this process.
 
     Parameters
     ----------
     client : distributed.Client, "local" or None
-        A client: on its cluster. "local": in this process, with all its cores. None: on the
-        cluster of the current client if there is one, otherwise in this process; a fit that is
-        itself a Dask task runs in its process. In a pickle, a client becomes None.
+        A client runs the fit on its cluster. "local" runs it in this process, on all cores. None
+        uses the current client if there is one, otherwise this process; a fit that is itself a
+        Dask task runs in its worker's process. Pickling a runtime replaces its client with None.
     faults : FaultPolicy, optional
-        Handling of workers that fall silent, die or leave.
+        How to handle workers that become unresponsive, die or leave.
     topology : {"master-worker", "peer-to-peer", "hybrid"}
-        Who sends what to whom. "master-worker" adds up gradients in one place. In "peer-to-peer",
-        every worker has its own parameters and exchanges them with a few others. In "hybrid",
-        groups of workers add up their gradients, and the groups are peers.
+        The communication pattern. "master-worker" sums the gradients centrally. In "peer-to-peer",
+        every worker has its own copy of the parameters and exchanges it with a few neighbours. In
+        "hybrid", each group of workers sums its gradients, and the groups act as peers.
     consistency : {"sync", "bounded", "async"}
-        "sync": all workers finish a round before the next. "async": nobody waits, and a parameter
-        server on two of the workers updates the parameters after each gradient of a block.
-        "bounded": the same, but no block may be more than `staleness` gradients ahead.
+        "sync": all workers finish a round before the next one starts. "async": workers never wait,
+        and a parameter server hosted on two of them applies each block's gradient as it arrives.
+        "bounded": like "async", but no block may get more than `staleness` gradients ahead.
     transport : {"tcp", "udp", "mq"}
-        How the processes of such a fit reach each other. With "mq" (NATS), all connect to a broker,
-        and none needs an open port. "udp" is for `SGDClassifier` and `SGDRegressor`, whose result
-        does not suffer from lost datagrams.
+        How processes communicate in an asynchronous or peer-to-peer fit. With "mq" (NATS), they all
+        connect to a broker, so none of them needs an open port. "udp" is for `SGDClassifier` and
+        `SGDRegressor`, which tolerate lost datagrams.
     staleness : int, optional
-        For ``consistency="bounded"``, at least 1.
+        The bound for ``consistency="bounded"``; at least 1.
     rule : {"tracking", "d-psgd", "plain"}
-        Update rule of peers. Only "tracking" (gradient tracking) reaches the optimum if the workers
-        have unlike rows.
+        The update rule of the peers. Only "tracking" (gradient tracking) reaches the optimum when
+        the data is not identically distributed across workers.
     mixing : None, "metropolis" or array-like of shape (n_peers, n_peers), optional
-        Weights with which peers mix what they receive. By default each peer has a few neighbours,
-        at distances 1, 2, 4, and so on.
+        The mixing matrix, with which peers average the values they receive. By default each peer
+        has a few neighbours, at distances 1, 2, 4, and so on.
     groups : list of lists of str, optional
-        Workers of each group in "hybrid". By default the workers of a host are a group.
+        The workers in each group of the "hybrid" topology. By default, each host forms a group.
     compression : {None, "int8"}
-        With "int8", each number of an update takes one byte instead of eight. What is rounded away
-        is sent with the next update. For stochastic gradients, out of step.
+        "int8" quantizes each value of an update to one byte instead of eight. The rounding error is
+        carried over to the next update (error feedback). Only for asynchronous SGD.
     aggregation : {"sum", "trimmed-mean"}
-        "sum" adds the gradients of all rows. "trimmed-mean" estimates that sum so that wrong
-        gradients of up to a quarter of the rows hardly matter. It needs rows in random order, and
-        cannot know the gap.
+        "sum" adds the gradients of all samples. "trimmed-mean" is a robust estimate of that sum,
+        which tolerates corrupt gradients from up to a quarter of the samples. It requires shuffled
+        data, and cannot bound the optimality gap.
     journal : str or Path, optional
-        File for the order in which gradients arrive. If it exists, the fit follows it and has the
-        same bits, on any number of workers. For "bounded" and "async".
+        A file that records the order in which gradients arrive. If it already exists, the fit
+        replays that order and gives a bit-for-bit identical result on any number of workers. Only
+        for "bounded" and "async".
 
     Raises
     ------
     TypeError
-        If `client` or `faults` is none of these.
+        If `client` or `faults` has the wrong type.
     IncompatibleError
-        If arguments do not go together.
+        If the arguments are incompatible with each other.
 
     Examples
     --------
     >>> import dask_dml as dml
     >>> from dask_dml.linear_model import LogisticRegression
     >>> model = LogisticRegression(runtime=dml.Runtime(client="local"))
+    >>> model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1]).history_.attrs["where"]
+    'in this process'
     """
 
     client: Client | Literal["local"] | None = None
@@ -127,25 +130,26 @@ class Runtime:
         return f"Runtime({', '.join(text for text in given if text not in usual)})"
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        # sklearn.clone copies arguments deeply; a connection is shared, not copied.
+        # sklearn.clone deep-copies parameters, but clones must share the client's connection.
         return self
 
     def __copy__(self) -> Self:
         return self
 
     def __getstate__(self) -> dict[str, Any]:
-        # A connection cannot be pickled, and a fitted model outlives its cluster.
+        # A client cannot be pickled, and a fitted model must be able to outlive its cluster.
         return vars(self) | ({"client": None} if isinstance(self.client, Client) else {})
 
     def executor(
         self, source: Source, run_id: str, expected_rounds: int = USUAL_ROUNDS
     ) -> Executor:
-        """Make an executor for a source, for a fit of so many rounds."""
+        """Create an executor for a source. ``expected_rounds`` estimates the length of the fit."""
         client = self._client()
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         if is_in_task() and (isinstance(client, Client) or is_on_cluster):
-            # This task will wait for others, and may hold the only thread of the worker.
-            with suppress(KeyError, AttributeError):  # the task has given up its thread before
+            # This task will wait for other tasks, so it must leave the worker's thread pool, where
+            # it may be occupying the only thread.
+            with suppress(KeyError, AttributeError):  # raised if the task has already seceded
                 secede()
         if self.groups is not None:
             cluster = _cluster(client)
@@ -153,18 +157,18 @@ class Runtime:
             check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
         if client is None or client == "local":
             return LocalExecutor(source)
-        # Annotations of data that is on the cluster already do not restrict the fit.
+        # If the data is already on the cluster, its annotations should not restrict the fit.
         lazy = source.arrays if isinstance(source, DaskSource) and not is_on_cluster else ()
-        # Late, since fits in this process do without a quarter of the package.
+        # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.executor import ClusterExecutor
 
         with dask.annotate(**annotations_of(lazy)):
             return ClusterExecutor(client, source, run_id, self.faults, expected_rounds)
 
     def dashboard_client(self) -> Client | None:
-        """Return the client whose cluster shows the fit on its dashboard, if there is one.
+        """Return the client whose dashboard should show the fit, or None.
 
-        Fits that are tasks are not shown, as there may be thousands.
+        Fits that run inside Dask tasks are not shown, because there may be thousands of them.
         """
         client = None if is_in_task() else _cluster(self._client())
         return None if client is None or client.asynchronous else client
@@ -172,16 +176,17 @@ class Runtime:
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str
     ) -> tuple[Source, str]:
-        """Join the columns of a source into whole rows, or leave them apart, and say why.
+        """Decide whether to merge a source's column blocks; return the source and the reason.
 
-        ``needs_rows`` is the method that needs whole rows, and ``stays_for`` the one that was asked
-        for and works on columns apart; empty for none. IncompatibleError says that whole rows are
-        needed, but columns have owners or rows are too large.
+        ``needs_rows`` names the method that needs all features of a sample on one worker.
+        ``stays_for`` names a method that the user requested and that works on separate column
+        blocks. Each is empty if there is no such method. Raises `IncompatibleError` if whole rows
+        are needed, but the columns belong to different parties or the rows are too large.
         """
         columns = source.columns
-        owners = ", ".join(map(repr, filter(None, columns.all_owners)))
-        if columns.block_owners:
-            return source, f"rows of {owners} stay with their owners"
+        owners = ", ".join(map(repr, filter(None, columns.all_parties)))
+        if columns.block_parties:
+            return source, f"rows of {owners} stay with their parties"
         if columns.n_parts == 1 or not isinstance(source, DaskSource):
             return source, ""
         if columns.is_owned:
@@ -191,11 +196,11 @@ class Runtime:
                     "may not be brought together: use solver='auto', 'lbfgs', 'block-newton', "
                     "'gd' or 'sgd', of an estimator that has them"
                 )
-            return source, f"columns of {owners} stay with their owners"
+            return source, f"columns of {owners} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid
 
         if stays_for:
-            why = f"{describe_grid(source)} stays as it is, which {stays_for} can do with"
+            why = f"{describe_grid(source)} stays as it is, which {stays_for} supports"
             return source, why
         fleet = describe_fleet(_cluster(self._client()), self.faults.wait_for_workers_s)
         chosen = arrange(source, fleet, needs_rows)
@@ -203,17 +208,17 @@ class Runtime:
             return source, chosen.why
         return merge_column_blocks(source, chosen.is_recut), chosen.why
 
-    def site(self, owners: Sequence[Owner]) -> Site:
-        """Return the place where the data of some owners may be read.
+    def site(self, owners: Sequence[Party]) -> PartyReader:
+        """Return the location where the data of these parties may be read.
 
-        That is on the owners' workers if the owners are pinned and there is a cluster.
+        If the parties are pinned and there is a cluster, that is their own workers.
         """
-        # Late, since workers import this file: stores take long to import.
-        from dask_dml._data.parties.join import Site
+        # Imported lazily: workers import this module, and the storage code is slow to import.
+        from dask_dml._data.parties.join import PartyReader
         from dask_dml._distributed.party_workers import pinned_site
 
         if not any(owner.is_pinned for owner in owners):
-            return Site(is_pinned=False)
+            return PartyReader(is_pinned=False)
         names, client = [owner.name for owner in owners], _cluster(self._client())
         return pinned_site(names, client, self.faults.wait_for_workers_s)
 

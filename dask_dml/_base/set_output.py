@@ -1,6 +1,7 @@
-"""Results of transformers have the container of the rows, or the one that `set_output` asks for.
+"""Wraps a transformer's output in the input's container type, or the one set with `set_output`.
 
-The result of a frame is a frame of the same library, with its index, and lazy if the rows are.
+A DataFrame is transformed into a DataFrame of the same library with the same index, and the output
+is lazy if the input is.
 """
 
 from __future__ import annotations
@@ -23,29 +24,29 @@ from dask_dml._matrix.categorical import CategoricalBlock
 
 
 class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ignore[call-arg]
-    """Base of estimators that transform rows, in place of scikit-learn's `TransformerMixin`.
+    """Base class for transformers, used instead of scikit-learn's `TransformerMixin`.
 
-    `transform` returns an array, which is then put into the container of the rows. scikit-learn's
-    class would compute lazy rows for that.
+    Subclasses return an array from `transform`, and this class wraps it in the input's container
+    type. scikit-learn's own wrapping would compute lazy data.
     """
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
-        """Fit to some rows, and transform them; see `fit` and `transform`."""
+        """Fit to the data, then transform it; see `fit` and `transform`."""
         return self.fit(X, y, **options).transform(X)
 
     @property
     def _names_out(self) -> pd.Index[Any]:
-        """Names of the features in a frame."""
+        """Column names to use when the output is a DataFrame."""
         return names_out(self)
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(auto_wrap_output_keys=None, **options)
-        cls._sklearn_auto_wrap_output_keys = {"transform"}  # which `set_output` needs
+        cls._sklearn_auto_wrap_output_keys = {"transform"}  # `set_output` is unavailable without it
         for name in {"transform", "fit_transform"} & vars(cls).keys():
-            setattr(cls, name, _contained(vars(cls)[name]))
+            setattr(cls, name, _wrap_output(vars(cls)[name]))
 
 
-def _contained(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(self: Any, X: Any, *args: Any, **options: Any) -> Any:
         return in_container(method(self, X, *args, **options), X, self)
@@ -54,57 +55,61 @@ def _contained(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def names_out(transformer: Any) -> pd.Index[Any]:
-    """Return the names of the features; numbers if the columns of the fit had no names."""
+    """Return the output feature names, or integers if the training data had no column names."""
     names = transformer.get_feature_names_out()
     has_names = hasattr(transformer, "feature_names_in_")
     return pd.Index(names, dtype=object) if has_names else pd.RangeIndex(len(names))
 
 
-def in_container(found: Any, X: Any, transformer: Any) -> Any:
-    """Return transformed rows as `set_output` asks, or else as a frame if X is one.
+def in_container(output: Any, X: Any, transformer: Any) -> Any:
+    """Wrap ``output`` in the container set with `set_output`, or else in the same type as X.
 
-    Categories, sparse rows and vectorized documents (for which X is None) become a frame only if
-    `set_output` asks for it.
+    Categorical and sparse output, and vectorized documents (for which X is None), are converted to
+    a DataFrame only if `set_output` requests it.
     """
-    if is_dask_frame(found):
-        return found
-    is_sparse = isinstance(found, CategoricalBlock) or issparse(getattr(found, "_meta", found))
+    if is_dask_frame(output):
+        return output
+    is_sparse = isinstance(output, CategoricalBlock) or issparse(getattr(output, "_meta", output))
     is_sparse |= getattr(transformer, "sparse_output", False) is True
-    asked = _get_output_config("transform", transformer)["dense"]
-    if isinstance(found, EncodedRows) and X is not None:
-        found.encoding = replace(found.encoding, is_of_frame=is_of_frame(X) or asked != "default")
-    if asked != "default":
-        return _put(found, X, asked, transformer.get_feature_names_out())
-    return found if is_sparse else like_rows(found, X, transformer)
+    requested = _get_output_config("transform", transformer)["dense"]
+    if isinstance(output, EncodedRows) and X is not None:
+        output.encoding = replace(
+            output.encoding, is_of_frame=is_of_frame(X) or requested != "default"
+        )
+    if requested != "default":
+        return _to_frame(output, X, requested, transformer.get_feature_names_out())
+    return output if is_sparse else like_rows(output, X, transformer)
 
 
-def like_rows(found: Any, X: Any, transformer: Any, names: Any = None) -> Any:
-    """Return an array as a frame if X is one; its columns have the names of the features."""
+def like_rows(output: Any, X: Any, transformer: Any, names: Any = None) -> Any:
+    """If X is a DataFrame, convert ``output`` to the same type, with named columns."""
     if is_frame(X) or is_dask_frame(X):
-        return _put(found, X, "pandas", transformer._names_out if names is None else names)
+        return _to_frame(output, X, "pandas", transformer._names_out if names is None else names)
     library = type(X).__module__.partition(".")[0]
     if library == "pyarrow":
-        table = like_rows(found, as_pandas(X), transformer, names)
+        table = like_rows(output, as_pandas(X), transformer, names)
         return type(X).from_pandas(table, preserve_index=False)
     if library not in ADAPTERS_MANAGER.adapters:
-        return found
-    return _put(found, X, library, transformer.get_feature_names_out() if names is None else names)
+        return output
+    return _to_frame(
+        output, X, library, transformer.get_feature_names_out() if names is None else names
+    )
 
 
-def _put(found: Any, X: Any, library: str, names: Any) -> Any:
-    """Make a frame of an array: one of Dask if it is lazy, and otherwise one of a library."""
+def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
+    """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy."""
     adapter = ADAPTERS_MANAGER.adapters[library]
-    if adapter.is_supported_container(found):
-        return found
-    names = [*names]  # pandas chooses the type of text
-    if isinstance(found, EncodedRows):
-        return found.to_frame(names)
-    if isinstance(found, da.Array):
+    if adapter.is_supported_container(output):
+        return output
+    names = [*names]  # a plain list lets pandas choose its own string dtype
+    if isinstance(output, EncodedRows):
+        return output.to_frame(names)
+    if isinstance(output, da.Array):
         import dask.dataframe as dd
 
-        return dd.from_dask_array(found, columns=names)
-    rows: Any = found
-    if not is_frame(found):
-        rows = np.asarray(found.toarray() if hasattr(found, "toarray") else found)
+        return dd.from_dask_array(output, columns=names)
+    rows: Any = output
+    if not is_frame(output):
+        rows = np.asarray(output.toarray() if hasattr(output, "toarray") else output)
         rows = pd.DataFrame(rows).infer_objects() if rows.dtype == object else rows
     return adapter.create_container(rows, X, names)

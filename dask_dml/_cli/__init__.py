@@ -1,7 +1,7 @@
-"""The command line: `dask dml ...`.
+"""The command-line interface, `dask dml ...`.
 
-Every `dask` command imports this module, so it must import quickly. The commands are loaded when
-one of them is used.
+Every `dask` command imports this module, so it must import quickly. The subcommands are imported
+only when one of them is used.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import click
 
 
 class Commands(click.Group):
-    """A group that loads its commands when needed, and reports their errors in one line."""
+    """A click group that imports its commands lazily, and prints their errors as a single line."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*super().list_commands(ctx), *_commands()]
@@ -22,19 +22,21 @@ class Commands(click.Group):
         return _commands().get(cmd_name) or super().get_command(ctx, cmd_name)
 
     def invoke(self, ctx: click.Context) -> Any:
-        from dask_dml._cli.common import FAILURES, one_line, say
+        from dask_dml._cli.common import USER_ERRORS, one_line, print_status
 
         def shorten(message: object) -> str:
             return one_line(message, self.get_command(ctx, ctx.invoked_subcommand or ""))
 
         with warnings.catch_warnings():
-            warnings.showwarning = lambda message, *_, **__: say(f"Warning: {shorten(message)}")
+            warnings.showwarning = lambda message, *_, **__: print_status(
+                f"Warning: {shorten(message)}"
+            )
             try:
                 return super().invoke(ctx)
             except BrokenPipeError:
                 raise
-            except FAILURES as error:
-                say(f"Error: {shorten(error)}")
+            except USER_ERRORS as error:
+                print_status(f"Error: {shorten(error)}")
                 ctx.exit(1)
 
 
@@ -42,8 +44,8 @@ def _commands() -> dict[str, click.Command]:
     from dask_dml._cli import cluster_commands, dataset_commands, model_commands
 
     modules = (model_commands, dataset_commands, cluster_commands)
-    found = (value for module in modules for value in vars(module).values())
-    return {str(value.name): value for value in found if isinstance(value, click.Command)}
+    members = (value for module in modules for value in vars(module).values())
+    return {str(value.name): value for value in members if isinstance(value, click.Command)}
 
 
 _SETTINGS = {"help_option_names": ["-h", "--help"], "show_default": True}
@@ -51,8 +53,9 @@ _SETTINGS = {"help_option_names": ["-h", "--help"], "show_default": True}
 
 @click.group(name="dml", cls=Commands, context_settings=_SETTINGS)
 def main() -> None:
-    """Fit models on Zarr data of any size.
+    """Train machine learning models on Zarr data of any size.
 
-    Stores are paths or fsspec URLs such as s3://bucket/flights.zarr. Results go to stdout,
-    progress to stderr. The exit status is 0, 1 (it failed, and one line says why) or 2 (bad usage).
+    A store is a path or an fsspec URL, such as s3://bucket/flights.zarr. Results go to stdout and
+    progress to stderr. The exit status is 0 on success, 1 on failure (with a one-line error
+    message) and 2 on a usage error.
     """

@@ -1,4 +1,4 @@
-"""The commands of `dask dml` on clusters: doctor, chaos, faults."""
+"""The `dask dml` commands for clusters: doctor, chaos and faults."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from dask_dml._cli.common import (
     json_option,
     open_cluster,
     print_result,
-    say,
+    print_status,
     use_cluster,
     wants_json,
 )
 from dask_dml._data.compute import fetch_workers
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
-from dask_dml._distributed.client import REFUSALS, current_client
+from dask_dml._distributed.client import SCHEDULER_ERRORS, current_client
 from dask_dml._engine.fault_events import TOPIC, FaultEvent
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.chaos import KINDS, compare
@@ -43,19 +43,19 @@ from dask_dml.linear_model import LinearRegression, LogisticRegression
 
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
 _CONNECT_S = 3.0
-# Workers that each worker tries to reach.
+# Each worker tests its connection to this many other workers.
 _NEIGHBOURS = 3
-# Times of events are compared between machines.
-_LARGEST_SHIFT_S = 1.0
-# Reading slower than this takes longer than a fit computes.
+# Clocks may differ by at most this much, because event timestamps are compared across machines.
+_MAX_CLOCK_SKEW_S = 1.0
+# Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
 _SLOW_READING = 100e6
-# Interval between two requests for new events.
+# `faults --follow` polls for new events at this interval.
 _FOLLOW_S = 0.5
-# Columns of the tables that `chaos` and `faults` print.
+# These are the row formats of the tables that `chaos` and `faults` print.
 _TRIAL = "{:<6}{:<32}{:>8}{:>6}  {}"
 _EVENT = "{:<8}  {:<18} {:<27} {:>6} {:>6}  {}"
 
-# The finding of a check, and the remedy, which is empty if all is well.
+# A check returns what it found and a remedy. The remedy is empty if there is no problem.
 Finding: TypeAlias = tuple[str, str]
 
 
@@ -64,17 +64,17 @@ Finding: TypeAlias = tuple[str, str]
 @cluster_options
 @json_option
 def doctor_command(dataset: str | None) -> None:
-    """Check whether a cluster, and a DATASET if given, are ready for fits.
+    """Check whether a cluster, and optionally a DATASET, are ready for training.
 
-    Looks at versions, plugins, ports, clocks, memory, the speed of reading and the size of blocks.
-    Each problem comes with its remedy, and the exit status is 1 if there is one.
+    Checks package versions, plugins, ports, clocks, memory, read speed and block sizes. A remedy is
+    printed for each problem, and the exit status is 1 if any problem is found.
     """
     opened = None if dataset is None else open_dataset(dataset)
     findings = []
-    for subject, (found, remedy) in _examine(use_cluster() or current_client(), opened):
-        findings.append({"subject": subject, "found": found, "remedy": remedy})
+    for subject, (observation, remedy) in _examine(use_cluster() or current_client(), opened):
+        findings.append({"subject": subject, "found": observation, "remedy": remedy})
         if not wants_json():
-            click.echo(f"{'problem' if remedy else 'fine':<9}{subject:<10}{found}")
+            click.echo(f"{'problem' if remedy else 'fine':<9}{subject:<10}{observation}")
             if remedy:
                 click.echo(f"{'':<19}{remedy}")
     if wants_json():
@@ -86,7 +86,9 @@ def doctor_command(dataset: str | None) -> None:
 def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Finding]]:
     yield "versions", _check_versions(client)
     if client is None:
-        say("only this process is checked: name a cluster with --scheduler or --workers")
+        print_status(
+            "only this process is checked: specify a cluster with --scheduler or --workers"
+        )
     else:
         yield "plugins", _check_plugins(client)
         yield "ports", _check_ports(client)
@@ -95,14 +97,14 @@ def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[s
     if dataset is not None:
         yield "reading", _check_reading(client, dataset)
         n_rows, n_columns = dataset.grid.shape
-        found = f"{dataset.layout}, {n_rows} x {n_columns}"
-        yield "blocks", (found, "; ".join(dataset.overview().advice))
+        observation = f"{dataset.layout}, {n_rows} x {n_columns}"
+        yield "blocks", (observation, "; ".join(dataset.overview().advice))
 
 
 def _on_all(client: Client, function: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
-    """Call a function on all workers; return its results, or its errors."""
-    found: dict[str, Any] = client.run(function, *arguments, on_error="return")
-    return found
+    """Run a function on every worker, and return each worker's result or exception."""
+    results: dict[str, Any] = client.run(function, *arguments, on_error="return")
+    return results
 
 
 def _check_versions(client: Client | None) -> Finding:
@@ -110,20 +112,20 @@ def _check_versions(client: Client | None) -> Finding:
     ours = ", ".join(here)
     if client is None:
         return ours, ""
-    found: Any = client.get_versions(packages=_PACKAGES)
-    places = {"the scheduler": found["scheduler"], **found["workers"]}
-    for place, versions in places.items():
+    reported: Any = client.get_versions(packages=_PACKAGES)
+    processes = {"the scheduler": reported["scheduler"], **reported["workers"]}
+    for process, versions in processes.items():
         if others := [each for each in _read_versions(versions) if each not in here]:
             return (
-                f"{place} has {', '.join(others)}, and this process {ours}",
-                "have the same versions everywhere, best by one container image",
+                f"{process} has {', '.join(others)}, but this process has {ours}",
+                "install the same versions everywhere, ideally from one container image",
             )
-    return f"alike on {len(places) + 1} processes: {ours}", ""
+    return f"identical on {len(processes) + 1} processes: {ours}", ""
 
 
-def _read_versions(found: Mapping[str, Any]) -> list[str]:
-    """Name the versions that Dask has found in a process."""
-    versions = found["packages"]
+def _read_versions(reported: Mapping[str, Any]) -> list[str]:
+    """Format the versions that Dask reports for one process as "name version" strings."""
+    versions = reported["packages"]
     python = versions["python"].removesuffix(".final.0")
     return [f"python {python}", *(f"{name} {versions[name] or 'missing'}" for name in _PACKAGES)]
 
@@ -131,27 +133,27 @@ def _read_versions(found: Mapping[str, Any]) -> list[str]:
 def _check_plugins(client: Client) -> Finding:
     try:
         client.run_on_scheduler(int)
-    except REFUSALS as error:
+    except SCHEDULER_ERRORS as error:
         return (
-            f"the scheduler runs no code of clients: {error}",
-            "set distributed.scheduler.pickle to true there, so that hung workers are found soon",
+            f"the scheduler does not run client code: {error}",
+            "set distributed.scheduler.pickle to true on it, to detect hung workers quickly",
         )
     return "the scheduler accepts them", ""
 
 
 def _check_ports(client: Client) -> Finding:
     addresses = list(fetch_workers(client))
-    for worker, missed in _on_all(client, _reach, addresses).items():
+    for worker, missed in _on_all(client, _list_unreachable, addresses).items():
         if isinstance(missed, Exception) or missed:
             return (
                 f"{worker} cannot connect to {missed}",
-                "open their ports, which `dask worker --worker-port 40000:40100` chooses",
+                "open the workers' ports; set them with `dask worker --worker-port 40000:40100`",
             )
-    return f"{len(addresses)} workers reach each other", ""
+    return f"{len(addresses)} workers can reach each other", ""
 
 
-async def _reach(addresses: Sequence[str], dask_worker: Worker) -> list[str]:
-    """Return the next workers that this one cannot connect to."""
+async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> list[str]:
+    """Try to connect to the next few workers in the list, and return those that are unreachable."""
     own = addresses.index(dask_worker.address)
     missed = []
     for address in [*addresses[own + 1 :], *addresses[:own]][:_NEIGHBOURS]:
@@ -170,12 +172,13 @@ def _check_clocks(client: Client) -> Finding:
     times = _on_all(client, time.time)
     ended_s = time.time()
     for worker, at in times.items():
-        # An answer tells the time of a moment in between.
-        shift_s = max(started_s - at, at - ended_s) if isinstance(at, float) else 0.0
-        if shift_s > _LARGEST_SHIFT_S:
+        # Each worker read its clock between our two readings, so a time outside that interval is
+        # skew.
+        skew_s = max(started_s - at, at - ended_s) if isinstance(at, float) else 0.0
+        if skew_s > _MAX_CLOCK_SKEW_S:
             remedy = "run a time service such as chrony on each machine"
-            return f"that of {worker} is {shift_s:.1f} s off", remedy
-    return "alike within a second", ""
+            return f"the clock of {worker} is {skew_s:.1f} s off", remedy
+    return "synchronised to within a second", ""
 
 
 def _check_memory(client: Client) -> Finding:
@@ -186,7 +189,7 @@ def _check_memory(client: Client) -> Finding:
         by_host[host] += limit
         if not limit:
             return (
-                f"{worker} has no limit, so its machine may kill it",
+                f"{worker} has no memory limit, so the operating system may kill it",
                 "start workers with --memory-limit",
             )
         if by_host[host] > 1.05 * machines[worker]:
@@ -196,23 +199,28 @@ def _check_memory(client: Client) -> Finding:
             )
         if info["metrics"]["memory"] > 0.5 * limit:
             return (
-                f"{worker} has used more than half of its limit",
+                f"{worker} has used more than half of its memory limit",
                 "release data with `del` or client.restart()",
             )
     return f"{format_bytes(by_host.total())} on {len(machines)} workers", ""
 
 
 def _check_reading(client: Client | None, dataset: Dataset) -> Finding:
-    speed = _read(dataset) if client is None else client.submit(_read, dataset, pure=False).result()
-    remedy = "keep the dataset near the workers, or give them the memory to read it only once"
-    found = f"{format_bytes(int(speed))}/s by a thread"
-    return found, remedy if speed < _SLOW_READING else ""
+    speed = (
+        _measure_read_speed(dataset)
+        if client is None
+        else client.submit(_measure_read_speed, dataset, pure=False).result()
+    )
+    remedy = "keep the dataset near the workers, or give them enough memory to cache it"
+    observation = f"{format_bytes(int(speed))}/s per thread"
+    return observation, remedy if speed < _SLOW_READING else ""
 
 
-def _read(dataset: Dataset) -> float:
-    """Read the first block; return its bytes a second."""
+def _measure_read_speed(dataset: Dataset) -> float:
+    """Read the first block, and return the read speed in bytes per second."""
     speeds = []
-    for _ in range(2):  # the first reading also imports the codecs
+    # The block is read twice, because the first read includes the time to import the codecs.
+    for _ in range(2):
         started_s = time.perf_counter()
         block = dataset.X.blocks[0].compute(scheduler="synchronous")
         speeds.append(block.nbytes / (time.perf_counter() - started_s))
@@ -222,7 +230,7 @@ def _read(dataset: Dataset) -> float:
 def _parse_seeds(value: str) -> range:
     first, dash, last = value.partition("-")
     if not first.isdecimal() or (dash and not last.isdecimal()):
-        raise click.BadParameter(f"{value!r} is not a number, nor two as in 0-19")
+        raise click.BadParameter(f"{value!r} is not a number or a range such as 0-19")
     seeds = range(int(first), int(last or first) + 1)
     if not seeds:
         raise click.BadParameter(f"{value!r} ends before it begins")
@@ -242,7 +250,7 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     default="0-4",
     metavar="A-B",
     type=_parse_seeds,
-    help="Seeds of the schedules; equal seeds give equal schedules.",
+    help="Seeds of the fault schedules; the same seed gives the same schedule.",
 )
 @click.option(
     "--kinds",
@@ -255,7 +263,7 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     "--seconds",
     type=click.FloatRange(min=0.0, min_open=True),
     default=10.0,
-    help="Length of a schedule.",
+    help="Duration of each fault schedule.",
 )
 @click.option("--store", metavar="STORE", help="Dataset to fit; random data by default.")
 @cluster_options
@@ -263,10 +271,10 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
 def chaos_command(seeds: range, kinds: tuple[str, ...], seconds: float, store: str | None) -> None:
     """Fit a model while workers are killed, stopped and slowed down.
 
-    Disturbs the cluster of --scheduler, for all its users, or else new workers on this machine, by
-    default three. Fits once undisturbed, then repeatedly during the schedule of each seed, and
-    prints a row for each schedule, or with --json an object on a line. The exit status is 1 if a
-    fit fails or ends with other bits than the undisturbed one.
+    Injects faults into the cluster at --scheduler, which affects all its users, or into new workers
+    on this machine (three by default). Fits once without faults, then repeatedly during the fault
+    schedule of each seed. Prints one row per schedule, or one object per line with --json. The exit
+    status is 1 if a fit fails or is not bit-for-bit identical to the fault-free fit.
     """
     client: Any = use_cluster(default_workers=3)
     with TemporaryDirectory("-dml-chaos") as folder:
@@ -293,7 +301,7 @@ def _write_random_dataset(folder: str) -> str:
 
 
 def _fit(path: str, client: Client) -> tuple[Any, ...]:
-    """Fit a dataset, and return coefficients and history."""
+    """Fit a linear model on a dataset, and return its coefficients and objective history."""
     dataset = open_dataset(path)
     kind = LogisticRegression if dataset.classes is not None else LinearRegression
     model = kind(solver="lbfgs", tol=1e-10, runtime=Runtime(client=client)).fit(dataset)
@@ -305,10 +313,10 @@ def _fit(path: str, client: Client) -> tuple[Any, ...]:
 @click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 @json_option
 def faults_command(scheduler: str, follow: bool) -> None:
-    """Print the events of a cluster's workers during fits.
+    """Print the worker fault events that a cluster recorded during fits.
 
-    Each event has its time, kind and worker, the delay in seconds, the number of blocks that were
-    computed again, and the evidence and reaction. With --json it is an object on a line.
+    Each event shows its time, kind and worker, the delay it caused in seconds, the number of
+    recomputed blocks, the evidence and the action taken. --json prints one object per line.
     """
     with open_cluster(scheduler, None) as client, suppress(KeyboardInterrupt):
         for number, message in enumerate(_read_events(client, follow)):
@@ -325,9 +333,9 @@ def faults_command(scheduler: str, follow: bool) -> None:
 
 
 def _read_events(client: Client, follow: bool) -> Iterator[Mapping[str, Any]]:
-    """Yield past events, and perhaps new ones until the scheduler is gone.
+    """Yield past events and, with ``follow``, new ones until the scheduler shuts down.
 
-    This polls, since a subscription starts with a delay and would miss events.
+    This polls, because a subscription takes effect after a delay and would miss events.
     """
     last_s = 0.0
     while client.status == "running":

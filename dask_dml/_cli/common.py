@@ -1,4 +1,4 @@
-"""Options, clusters and output that the commands of `dask dml` share."""
+"""Options, cluster setup and output formatting shared by the `dask dml` commands."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from dask_dml.errors import ClusterError, DaskDMLError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-# Errors that users can fix, which are shown as one line. Other errors are bugs, with a traceback.
-FAILURES = (
+# Users can fix these errors themselves, so they are printed as one line. Any other error is a bug,
+# and keeps its traceback.
+USER_ERRORS = (
     DaskDMLError,
     OSError,
     ImportError,
@@ -35,7 +36,7 @@ _NAMES_SHOWN = 10
 
 
 def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
-    """Make an option that functions read by `value_of`, and that commands do not get."""
+    """Create an option that is read with `get_option` instead of being passed to the command."""
 
     def keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
         ctx.meta[str(parameter.name)] = value
@@ -43,34 +44,39 @@ def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
     return click.option(*names, expose_value=False, callback=keep, **settings)
 
 
-def value_of(name: str) -> Any:
-    """Return the value of a shared option of the command that runs."""
+def get_option(name: str) -> Any:
+    """Return the value of a shared option for the current command."""
     return click.get_current_context().meta[name]
 
 
 json_option = shared_option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-overwrite_option = click.option("--overwrite", is_flag=True, help="Replace what is there.")
+overwrite_option = click.option("--overwrite", is_flag=True, help="Overwrite existing output.")
 
 
 def columns_option(name: str, help: str) -> Callable[[Command], Command]:
-    """Make an option that names a column and may be repeated."""
+    """Create a repeatable option that takes a column name."""
     return click.option(name, multiple=True, metavar="COLUMN", help=f"{help} Repeatable.")
 
 
 def cluster_options(command: Command) -> Command:
-    """Add the options `--scheduler` and `--workers`, which `use_cluster` follows."""
-    place = "Compute on the cluster of this scheduler, such as tcp://10.0.0.1:8786."
-    number = "Compute on N worker processes, started on this machine."
-    add_workers = shared_option("--workers", type=click.IntRange(min=1), metavar="N", help=number)
-    return shared_option("--scheduler", metavar="ADDRESS", help=place)(add_workers(command))
+    """Add the `--scheduler` and `--workers` options, which `use_cluster` reads."""
+    scheduler_help = "Run on the cluster with this scheduler address, such as tcp://10.0.0.1:8786."
+    workers_help = "Start N worker processes on this machine and run on them."
+    add_workers = shared_option(
+        "--workers", type=click.IntRange(min=1), metavar="N", help=workers_help
+    )
+    return shared_option("--scheduler", metavar="ADDRESS", help=scheduler_help)(
+        add_workers(command)
+    )
 
 
 def use_cluster(default_workers: int | None = None) -> Client | None:
-    """Compute on the cluster of `cluster_options` from now on, or else in this process.
+    """Open the cluster that the options specify, for the rest of the command; return its client.
 
-    With ``default_workers``, that many are started if there are no options.
+    If neither option is given, ``default_workers`` local workers are started. If that is None too,
+    the command runs in this process and None is returned.
     """
-    scheduler, workers = value_of("scheduler"), value_of("workers")
+    scheduler, workers = get_option("scheduler"), get_option("workers")
     if scheduler is not None and workers is not None:
         raise click.UsageError("use --scheduler or --workers, not both")
     workers = workers or default_workers
@@ -81,14 +87,14 @@ def use_cluster(default_workers: int | None = None) -> Client | None:
 
 @contextmanager
 def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -> Iterator[Client]:
-    """Connect to a scheduler, or start workers on this machine, with options of `LocalCluster`."""
+    """Connect to a scheduler, or start a `LocalCluster` with the given ``options``."""
     with ExitStack() as opened:
         if scheduler is None:
-            say(f"starting {n_workers} workers")
+            print_status(f"starting {n_workers} workers")
             options |= {"dashboard_address": ":0", "env": blas_environment()}
             cluster: Any = opened.enter_context(LocalCluster(n_workers=n_workers, **options))
         else:
-            say(f"connecting to {scheduler}")
+            print_status(f"connecting to {scheduler}")
             certificate = getattr(Security(), "tls_client_cert", None)
             if scheduler.startswith("tls://") and certificate is None:
                 raise ClusterError(
@@ -98,19 +104,19 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
             cluster = scheduler
         client = opened.enter_context(Client(cluster))
         if find_spec("bokeh") is not None:
-            say(f"dashboard: {client.dashboard_link}")
+            print_status(f"dashboard: {client.dashboard_link}")
         yield client
 
 
-def say(line: str) -> None:
-    """Print a line on stderr."""
+def print_status(line: str) -> None:
+    """Print a progress or diagnostic line to stderr."""
     click.echo(line, err=True)
 
 
 def one_line(message: object, command: click.Command | None) -> str:
-    """Format a message as one line that names options of a command, not arguments of Python.
+    """Format a message as one line, replacing Python arguments with the command's options.
 
-    ``missing='drop'`` becomes ``--missing drop``, if the command has such an option.
+    For example, ``missing='drop'`` becomes ``--missing drop`` if the command has that option.
     """
     text = " ".join(str(message).split()) or type(message).__name__
     for option in () if command is None else command.params:
@@ -129,17 +135,17 @@ def _as_option(option: str, argument: re.Match[str]) -> str:
 
 
 def wants_json() -> bool:
-    """Whether the command has the option `--json`."""
-    return bool(value_of("as_json"))
+    """Whether the current command was run with `--json`."""
+    return bool(get_option("as_json"))
 
 
-def print_result(facts: Any, text: str | None = None) -> None:
-    """Print a result on stdout: as JSON if asked for, or else as text.
+def print_result(result: Any, text: str | None = None) -> None:
+    """Print a result to stdout, as JSON with `--json` and as text otherwise.
 
-    Without a text, the result is a dict, which has a line for each fact. Nan and infinity are null
-    in JSON.
+    If ``text`` is not given, ``result`` must be a dict, and each item is printed on its own line.
+    NaN and infinity become null in JSON.
     """
-    plain = plain_json(facts)
+    plain = plain_json(result)
     if wants_json():
         text = json.dumps(plain, indent=2, allow_nan=False)
     elif text is None:
@@ -158,7 +164,8 @@ def _text(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.10g}"
     if isinstance(value, list):
-        # Booleans in a list are classes, not answers to a question.
+        # Booleans in a list are class labels, so they are printed as True and False, not yes and
+        # no.
         items = (str(item) if isinstance(item, bool) else _text(item) for item in value)
         shown = ", ".join(islice(items, _NAMES_SHOWN))
         return f"{shown}, ... ({len(value)})" if len(value) > _NAMES_SHOWN else shown or "none"

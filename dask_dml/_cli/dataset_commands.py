@@ -1,4 +1,4 @@
-"""The commands of `dask dml` on datasets: ingest, info, repartition, profile, compare."""
+"""The `dask dml` commands for datasets: ingest, info, repartition, profile and compare."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dask_dml._cli.common import (
     json_option,
     overwrite_option,
     print_result,
-    say,
+    print_status,
     use_cluster,
     wants_json,
 )
@@ -51,7 +51,7 @@ layout_option = partial(
     click.option,
     "--layout",
     type=click.Choice(["horizontal", "vertical", "hybrid"]),
-    help="How blocks cut the data: by rows, by columns, or both.",
+    help="How to partition the data into blocks: by rows, by columns, or both.",
 )
 chunks_option = click.option(
     "--chunks",
@@ -67,33 +67,33 @@ chunks_option = click.option(
 @click.argument("store")
 @click.option(
     "--target",
-    help="Column to predict. Leave it out for svmlight files, and with --ids if another owner has "
+    help="Column to predict. Omit it for svmlight files, or with --ids if another party has "
     "the target.",
 )
-@columns_option("--drop", "Leave a column out.")
-@columns_option("--one-hot", "Replace a column by an indicator for each of its values.")
-@columns_option("--categorical", "Like --one-hot, but stored as one number a row, for many values.")
-@click.option("--ids", metavar="COLUMN", help="Column that names the rows.")
-@click.option("--sample-weight", metavar="COLUMN", help="Column that weights the rows.")
+@columns_option("--drop", "Column to exclude.")
+@columns_option("--one-hot", "Column to one-hot encode.")
+@columns_option("--categorical", "Like --one-hot, but stored as codes; suits many categories.")
+@click.option("--ids", metavar="COLUMN", help="Column of row ids.")
+@click.option("--sample-weight", metavar="COLUMN", help="Column of sample weights.")
 @click.option(
     "--missing",
     type=click.Choice(["error", "drop", "keep"]),
     default="error",
-    help="Refuse missing values, drop their rows, or store NaN.",
+    help="On missing values: raise an error, drop their rows, or keep them as NaN.",
 )
 @click.option(
     "--dtype",
     type=click.Choice(["float32", "float64"]),
-    help="Type of the features; by default float32 if all numeric columns are, else float64.",
+    help="Feature dtype; by default float32 if all numeric columns are float32, else float64.",
 )
 @click.option(
     "--format",
     type=click.Choice(["csv", "parquet", "svmlight"]),
-    help="Format of the files; by default their suffix decides.",
+    help="File format; by default it is inferred from the file extension.",
 )
-@click.option("--sep", help="Separator of the columns of CSV files; by default it is detected.")
+@click.option("--sep", help="Column separator of CSV files; by default it is detected.")
 @click.option("--decimal", help="Decimal point of CSV files; by default it is detected.")
-@click.option("--thousands", help="Separator of thousands in CSV files; by default it is detected.")
+@click.option("--thousands", help="Thousands separator of CSV files; by default it is detected.")
 @click.option("--encoding", help="Encoding of CSV files; by default it is detected.")
 @click.option(
     "--na-values",
@@ -106,15 +106,15 @@ chunks_option = click.option(
 @overwrite_option
 @json_option
 def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
-    """Turn CSV, Parquet or svmlight files into a dataset.
+    """Convert CSV, Parquet or svmlight files to a dataset.
 
     SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
     """
-    say(f"reading {', '.join(sources)}")
+    print_status(f"reading {', '.join(sources)}")
     started = time.perf_counter()
     source = sources[0] if len(sources) == 1 else list(sources)
     dataset = ingest(source, store, sep="\t" if sep == r"\t" else sep, **options)
-    say(f"wrote {dataset.url} in {time.perf_counter() - started:.1f} s")
+    print_status(f"wrote {dataset.url} in {time.perf_counter() - started:.1f} s")
     _print_dataset(dataset)
 
 
@@ -125,8 +125,8 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
 def info_command(store: str) -> None:
     """Describe a dataset or a model.
 
-    For a dataset this includes the arrangement of its blocks, their size on each worker, and
-    advice. `dask dml profile` has statistics of the columns.
+    For a dataset, this includes its block layout, its size on each worker, and tuning advice. Use
+    `dask dml profile` for column statistics.
     """
     try:
         dataset = open_dataset(store)
@@ -151,7 +151,7 @@ def info_command(store: str) -> None:
     metavar="BYTES",
     type=_parse_bytes,
     help="Memory for blocks in this process, or in each worker, such as 500MB; by default half of "
-    "the free memory, or three tenths of a worker's limit.",
+    "the free memory, or 30 % of a worker's memory limit.",
 )
 @cluster_options
 @overwrite_option
@@ -159,23 +159,23 @@ def info_command(store: str) -> None:
 def repartition_command(
     store: str, target: str, layout: Layout, chunks: Any, memory: int | None, overwrite: bool
 ) -> None:
-    """Write the dataset at STORE to TARGET with another layout or other blocks.
+    """Copy the dataset at STORE to TARGET with a different layout or block size.
 
-    After an interruption the same command resumes the copy.
+    If the copy is interrupted, run the same command again to resume it.
     """
     dataset = open_dataset(store)
     started = time.perf_counter()
     use_cluster()
-    say(f"copying {dataset.url}")
+    print_status(f"copying {dataset.url}")
     copied = dataset.repartition(target, layout, chunks, overwrite, memory_bytes=memory)
-    say(f"wrote {copied.url} in {time.perf_counter() - started:.1f} s")
+    print_status(f"wrote {copied.url} in {time.perf_counter() - started:.1f} s")
     _print_dataset(copied)
 
 
 def _print_dataset(dataset: Dataset) -> None:
-    """Print a dataset's description and size: everything as JSON, otherwise the main facts."""
-    grid, n_values, found = dataset.grid, dataset.n_values, dataset.overview()
-    facts = {
+    """Print a dataset's description and size: in full as JSON, or the main fields as text."""
+    grid, n_values, overview = dataset.grid, dataset.n_values, dataset.overview()
+    fields = {
         "kind": "dataset",
         "url": dataset.url,
         "n_rows": dataset.n_rows,
@@ -194,12 +194,12 @@ def _print_dataset(dataset: Dataset) -> None:
         "feature_names": dataset.feature_names,
     }
     if wants_json():
-        sizes = asdict(found)
-        facts |= {"bytes": sizes.pop("total_bytes"), **sizes}
-        print_result({**facts, "row_chunks": grid.row_chunks, "column_chunks": grid.column_chunks})
+        sizes = asdict(overview)
+        fields |= {"bytes": sizes.pop("total_bytes"), **sizes}
+        print_result({**fields, "row_chunks": grid.row_chunks, "column_chunks": grid.column_chunks})
         return
-    print_result({**facts, **found.lines()})
-    for sentence in found.advice:
+    print_result({**fields, **overview.lines()})
+    for sentence in overview.advice:
         click.echo(f"\nadvice: {sentence}")
 
 
@@ -210,15 +210,15 @@ def _print_dataset(dataset: Dataset) -> None:
 def profile_command(store: str) -> None:
     """Summarise the columns and blocks of a dataset.
 
-    One pass over the data computes counts, moments and quantiles of each column, the share of each
-    class, and the blocks that differ from the rest. --json has every block too.
+    One pass over the data computes the counts, moments and quantiles of each column and the class
+    proportions, and detects outlier blocks. --json also includes the statistics of every block.
     """
-    say(f"reading {without_secrets(store)}")
+    print_status(f"reading {without_secrets(store)}")
     use_cluster()
-    found = profile(store)
+    result = profile(store)
     tables = ("columns", "class_shares", "target", "outliers", "blocks")
-    facts = {"source": found.source, "n_rows": found.n_rows}
-    print_result(facts | {name: _records(getattr(found, name)) for name in tables}, repr(found))
+    fields = {"source": result.source, "n_rows": result.n_rows}
+    print_result(fields | {name: _records(getattr(result, name)) for name in tables}, repr(result))
 
 
 @click.command("compare")
@@ -229,10 +229,11 @@ def profile_command(store: str) -> None:
 def compare_command(old: str, new: str) -> None:
     """Measure how a NEW dataset has drifted from an OLD one.
 
-    One pass over each dataset computes the population stability index of each column, differences
-    of means, variances and missing shares, and changes of the target. The largest come first.
+    One pass over each dataset computes each column's population stability index, the changes in its
+    mean, variance and fraction of missing values, and the changes in the target. The largest
+    changes are listed first.
     """
-    say(f"reading {old} and {new}")
+    print_status(f"reading {old} and {new}")
     use_cluster()
     drift = compare(old, new)
     tables = {"columns": _records(drift.columns), "target": _records(drift.target)}

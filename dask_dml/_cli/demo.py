@@ -1,4 +1,4 @@
-"""The demo: flights of New York, two workers, one of them killed in mid-fit."""
+"""The demo: train on the New York flights with two workers, and kill one during the fit."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from unittest.mock import patch
 import dask.dataframe as dd
 import numpy as np
 import psutil
-from sklearn.linear_model import LogisticRegression as OtherRegression
+from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml._base.persistence import save
 from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import open_cluster
-from dask_dml._engine.loop import Event, Listener, RoundEnded
-from dask_dml._utils.paths import written_beside
+from dask_dml._engine.loop import Callback, Event, RoundEnded
+from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.metrics._evaluate import ScoredRows, measure, score_rows
+from dask_dml.metrics._evaluate import ScoredSamples, compute_metrics, score_rows
 from dask_dml.metrics._plot import plot_history, plot_roc, require_matplotlib
 from dask_dml.preprocessing import TableVectorizer
 
@@ -34,27 +34,28 @@ if TYPE_CHECKING:
 
     from distributed import Client
 
-KILL_AFTER_ROUND = 4  # earlier rounds are on a sample
+KILL_AFTER_ROUND = 4  # the earlier rounds use only a subsample
 
 
 def run(
-    directory: str | os.PathLike[str], days: int | None, say: Callable[[str], object]
+    directory: str | os.PathLike[str], days: int | None, log: Callable[[str], object]
 ) -> dict[str, Any]:
-    """Run the demo in a folder, whose files of an earlier demo are replaced.
+    """Run the demo in a folder, overwriting the files of any earlier demo there.
 
-    ``days`` limits the flights to the first days of the year, and ``say`` gets each line of
-    progress. Returns what `dask dml demo` prints. Raises StoreExistsError rather than replace a
-    store that no demo wrote.
+    ``days`` limits the data to the first days of the year, and ``log`` is called with each progress
+    message. Returns the results that `dask dml demo` prints. Raises StoreExistsError instead of
+    overwriting a store that the demo did not write.
     """
     require_matplotlib()
     folder = Path(directory)
-    say(f"joining flights, weather, planes and airports, into {folder}")
+    log(f"joining flights, weather, planes and airports into {folder}")
     is_ours = (folder / "report.json").exists()
     *tables, _ = flights.write(folder, overwrite=is_ours, days=days)
     (X, y), (test_X, test_y) = (
         (table.drop(columns="late"), table["late"]) for table in map(dd.read_parquet, tables)
     )
-    # Python's tracker of semaphores would warn of the killed worker.
+    # multiprocessing's resource tracker would warn about the semaphores leaked by the killed
+    # worker.
     quiet = {"PYTHONWARNINGS": "ignore::UserWarning:multiprocessing.resource_tracker"}
     with patch.dict(os.environ, quiet):
         resource_tracker.ensure_running()
@@ -63,11 +64,11 @@ def run(
         TemporaryDirectory(prefix="dask-dml-demo-") as scratch,
         open_cluster(None, 2, local_directory=scratch, **options) as client,
     ):
-        # Imports and compilation would otherwise count as time of the first fit.
+        # Warm up first, so that imports and JIT compilation are not timed as part of the first fit.
         client.run(import_module, "dask_dml")
-        say("compiling, by a fit of the held-out days")
+        log("compiling the kernels with a warm-up fit on the test set")
         _fit(client, test_X, test_y)
-        say("fitting undisturbed")
+        log("fitting without faults")
         undisturbed, undisturbed_s = _fit(client, X, y)
         worker, pid = min(client.run(os.getpid).items())
 
@@ -75,20 +76,20 @@ def run(
             if isinstance(event, RoundEnded) and event.round == KILL_AFTER_ROUND:
                 psutil.Process(pid).kill()
 
-        say(f"fitting again, and killing {worker} (process {pid}) after round {KILL_AFTER_ROUND}")
+        log(f"fitting again, and killing {worker} (process {pid}) after round {KILL_AFTER_ROUND}")
         pipeline, seconds = _fit(client, X, y, kill)
-        say("predicting the held-out days")
+        log("predicting on the test set")
         scored = score_rows(pipeline, test_X, test_y)
         features = np.asarray(pipeline[0].transform(X.compute()), np.float64)
         labels = y.compute().to_numpy()
-    say("fitting scikit-learn on the same rows, in this process")
+    log("fitting scikit-learn on the same data, in this process")
     started = time.perf_counter()
-    other = OtherRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)
-    other_s = time.perf_counter() - started
+    reference = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)
+    reference_s = time.perf_counter() - started
     save(pipeline, folder / "model.zarr", overwrite=is_ours)
-    model, metrics = pipeline[-1], measure(pipeline, scored)
+    model, metrics = pipeline[-1], compute_metrics(pipeline, scored)
     _draw(folder / "flights.png", model, undisturbed[-1], scored)
-    difference = np.abs(other.coef_ - model.coef_).max() / np.abs(model.coef_).max()
+    difference = np.abs(reference.coef_ - model.coef_).max() / np.abs(model.coef_).max()
     lost = model.faults_[model.faults_["worker"] == worker]
     return {
         "training_rows": len(labels),
@@ -96,23 +97,25 @@ def run(
         "held_out": {name: round(metrics[name], 4) for name in ("log_loss", "roc_auc", "accuracy")},
         "rounds": len(model.history_),
         "gap": model.gap_,
-        # Empty if the fit ended before the worker was killed.
+        # This list is empty if the fit ended before the worker was killed.
         "killed": [f"round {row.round}: {row.evidence}; {row.action}" for row in lost.itertuples()],
-        # Whether the coefficients are those of the undisturbed fit.
+        # This is True if the coefficients are bit-for-bit identical to those of the fault-free fit.
         "same_bits": model.coef_.tobytes() == undisturbed[-1].coef_.tobytes(),
         "seconds": {
             "undisturbed": round(undisturbed_s, 2),
             "with a worker killed": round(seconds, 2),
-            "scikit-learn": round(other_s, 2),
+            "scikit-learn": round(reference_s, 2),
         },
-        "unlike_sklearn": float(f"{difference:.1e}"),  # over the largest coefficient
+        "unlike_sklearn": float(f"{difference:.1e}"),  # relative to the largest coefficient
         "files": sorted(map(str, folder.iterdir())),
     }
 
 
-def _fit(client: Client, X: Any, y: Any, *callbacks: Listener) -> tuple[Pipeline, float]:
-    """Fit a pipeline on the workers, and return it with the seconds that it took."""
-    runtime = Runtime(client)  # by default, a few days would be fitted without the workers
+def _fit(client: Client, X: Any, y: Any, *callbacks: Callback) -> tuple[Pipeline, float]:
+    """Fit a pipeline on the workers, and return it with the fit time in seconds."""
+    # The client is passed explicitly, because a few days of data would otherwise be small enough to
+    # be fitted in this process.
+    runtime = Runtime(client)
     pipeline = make_pipeline(
         TableVectorizer(), LogisticRegression(runtime=runtime, callbacks=callbacks)
     )
@@ -121,7 +124,7 @@ def _fit(client: Client, X: Any, y: Any, *callbacks: Listener) -> tuple[Pipeline
 
 
 def _draw(
-    path: Path, model: LogisticRegression, undisturbed: LogisticRegression, scored: ScoredRows
+    path: Path, model: LogisticRegression, undisturbed: LogisticRegression, scored: ScoredSamples
 ) -> None:
     from matplotlib.figure import Figure
 
@@ -133,7 +136,7 @@ def _draw(
     plot_history(model.history_, model.faults_, left)
     left.set_title("Loss by round, with a worker killed")
     plot_roc(scored.y, scored.scores, right)
-    right.set_title("ROC curve, held-out days")
+    right.set_title("ROC curve on the test set")
     figure.suptitle("Arrives more than 15 minutes late? New York, 2013", fontweight="bold")
-    with written_beside(path) as draft:
-        figure.savefig(draft, dpi=150)
+    with atomic_path(path) as temporary:
+        figure.savefig(temporary, dpi=150)

@@ -1,4 +1,4 @@
-"""The commands of `dask dml` on models and their rows: demo, split, fit, predict, evaluate."""
+"""The `dask dml` commands for models: demo, split, fit, predict and evaluate."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ from dask_dml._cli.common import (
     Command,
     cluster_options,
     columns_option,
+    get_option,
     json_option,
     overwrite_option,
     print_result,
-    say,
+    print_status,
     shared_option,
     use_cluster,
-    value_of,
 )
 from dask_dml._data.dask_collections import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
-from dask_dml._data.io.read_frame import are_table_files, open_for, read_frame, write_frame
+from dask_dml._data.io.read_frame import are_table_files, open_for_model, read_frame, write_frame
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
-from dask_dml._data.zarr.locations import find_place
+from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.store import check_free
 from dask_dml._distributed.client import current_client
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
@@ -50,71 +50,74 @@ from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import DataError, StoreExistsError
 from dask_dml.linear_model._base import OWN_SOLVERS
-from dask_dml.metrics._evaluate import measure, score_rows, walk_steps
+from dask_dml.metrics._evaluate import compute_metrics, score_rows, walk_steps
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
 
-# Packages with estimators that predict a target.
+# `--estimator` looks for supervised estimators in these packages.
 _PACKAGES = (linear_model, ensemble)
 _POSITIVE = click.FloatRange(min=0.0, min_open=True)
 _NOT_NEGATIVE = click.FloatRange(min=0.0)
-_SHARE = click.FloatRange(0.0, 1.0)
-# Parameters that only some estimators have, with their type and meaning.
+_FRACTION = click.FloatRange(0.0, 1.0)
+# Only some estimators have these parameters. Each is mapped to its option type and help text.
 PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
-    "C": (_POSITIVE, "Inverse strength of the penalty of classifiers and linear-svr, usually 1."),
-    "alpha": (_NOT_NEGATIVE, "Strength of the penalty of regressions."),
-    "l1_ratio": (_SHARE, "Share of the L1 norm in the penalty."),
-    "quantile": (_SHARE, "Quantile that quantile-regression predicts; by default the median."),
-    "power": (click.FLOAT, "Power of the variance, for tweedie-regression."),
-    "epsilon": (_NOT_NEGATIVE, "Errors that linear-svr ignores, and huber-regression squares."),
+    "C": (_POSITIVE, "Inverse regularisation strength of classifiers and linear-svr, usually 1."),
+    "alpha": (_NOT_NEGATIVE, "Regularisation strength of regressors."),
+    "l1_ratio": (_FRACTION, "Fraction of the L1 norm in the elastic net penalty."),
+    "quantile": (_FRACTION, "Quantile that quantile-regression predicts; by default the median."),
+    "power": (click.FLOAT, "Variance power for tweedie-regression."),
+    "epsilon": (
+        _NOT_NEGATIVE,
+        "Error size up to which linear-svr ignores errors and huber-regression squares them.",
+    ),
     "class_weight": (click.Choice(["balanced"]), "Weight classes inversely to their frequency."),
 }
-# A target with more distinct numbers than this is no target of a classifier. They are counted in a
-# sample, or in the first part of files.
-_MOST_CLASSES = 100
+# A numeric target with more distinct values than this is rejected for a classifier. The values are
+# counted in a sample of a dataset, or in the first partition of files.
+_MAX_CLASSES = 100
 
 
 def stores_argument(command: Command) -> Command:
-    """Add an argument for files, a store, or the stores of several owners with their options."""
-    key = "A secret of the owners: ids are then compared as keyed hashes."
-    owner = "Owner of a STORE, whose own workers alone then read it. One for each store, in order."
+    """Add the STORE argument and its options, for files, one store or several parties' stores."""
+    key = "File with a secret shared by the parties; ids are then compared as keyed hashes."
+    owner = "Party that owns a STORE; only its workers read it. Give one per store, in order."
     command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key)(command)
     command = shared_option("--owner", multiple=True, metavar="NAME", help=owner)(command)
     return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 
 def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
-    """Open the dataset that `stores_argument` names."""
-    owners, key_file = value_of("owner"), value_of("key")
+    """Open the dataset given by `stores_argument`, joining several stores by id."""
+    owners, key_file = get_option("owner"), get_option("key")
     if len(stores) == 1 and not owners and key_file is None:
         return open_dataset(stores[0])
     key = None if key_file is None else key_file.read().strip()
     return open_dataset(stores, join="id", owners=owners or None, key=key)
 
 
-def open_rows(
+def open_inputs(
     stores: tuple[str, ...],
     target: str | None,
     drop: Sequence[str] = (),
     missing: str = "drop",
     fitted: Any = None,
 ) -> tuple[Any, Any]:
-    """Open files as features and a target, or stores as a dataset, which has its own target.
+    """Open the inputs as (X, y) for files, or as (dataset, None) for stores, which include y.
 
-    Given a ``fitted`` model, files are parsed in the same way as its training data.
+    If a ``fitted`` model is given, files are parsed in the same way as its training data.
     """
     if not are_table_files(stores):
         return open_stores(stores), None
     if target is None:
         raise click.UsageError(f"{stores[0]} is a table: name the column to predict with --target")
-    frame = open_for(fitted, list(stores)).frame
+    frame = open_for_model(fitted, list(stores)).frame
     require_columns(frame, "--target", [target])
     require_columns(frame, "--drop", drop)
     if missing == "drop":
         has_target = frame[target].notnull()
         n_missing = int((~has_target).sum().compute())
         if n_missing:
-            say(f"{n_missing:,} rows without a target are left out")
+            print_status(f"dropped {n_missing:,} rows with a missing target")
             frame = frame[has_target]
     y = frame[target]
     if missing == "error":
@@ -123,7 +126,7 @@ def open_rows(
 
 
 def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
-    """Refuse an option that names columns which files do not have."""
+    """Raise a usage error if an option names a column that the files do not have."""
     if unknown := [name for name in names if name not in frame.columns]:
         raise click.UsageError(
             f"{option} {unknown[0]}: there is no such column; the columns are "
@@ -132,31 +135,34 @@ def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
 
 
 def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
-    """Refuse rows without a target; `one_line` names the option that leaves them out."""
+    """Raise an error if any target is missing.
+
+    `one_line` rewrites the ``missing='drop'`` in the message as the command-line option.
+    """
     if n_missing := int(y.isna().sum()):
         raise DataError(
-            f"the target {y.name!r} has {n_missing:,} missing labels in a part of the files: leave "
-            "out the rows without a target with missing='drop'"
+            f"the target {y.name!r} has {n_missing:,} missing labels in one partition: "
+            "drop those rows with missing='drop'"
         )
     return y
 
 
 @click.command("split")
 @click.argument("sources", nargs=-1, required=True, metavar="SOURCE...")
-@click.option("--train", required=True, metavar="PLACE", help="Where the training rows go.")
-@click.option("--test", required=True, metavar="PLACE", help="Where the test rows go.")
-@click.option("--test-size", type=_SHARE, default=0.25, help="Share of the test rows.")
-@click.option("--stratify", metavar="COLUMN", help="Column whose values have equal shares in both.")
-@click.option("--groups", metavar="COLUMN", help="Column whose equal values stay together.")
-@click.option("--time", metavar="COLUMN", help="Column by whose order the last rows are for tests.")
-@click.option("--seed", type=int, default=0, help="Equal seeds split alike.")
+@click.option("--train", required=True, metavar="PLACE", help="Output path for the training set.")
+@click.option("--test", required=True, metavar="PLACE", help="Output path for the test set.")
+@click.option("--test-size", type=_FRACTION, default=0.25, help="Fraction of rows in the test set.")
+@click.option("--stratify", metavar="COLUMN", help="Column to stratify the split by.")
+@click.option("--groups", metavar="COLUMN", help="Column of group labels; groups are never split.")
+@click.option("--time", metavar="COLUMN", help="Time column; the latest rows become the test set.")
+@click.option("--seed", type=int, default=0, help="Random seed, for a reproducible split.")
 @cluster_options
 @overwrite_option
 @json_option
 def split_command(
     sources: tuple[str, ...], train: str, test: str, overwrite: bool, seed: int, **rules: Any
 ) -> None:
-    """Split files or a dataset into rows to train on and rows to test on.
+    """Split files or a dataset into a training set and a test set.
 
     Files become folders of Parquet files, and a dataset becomes two datasets.
     """
@@ -164,18 +170,18 @@ def split_command(
     source = list(sources) if are_table_files(list(sources)) else sources[0]
     parts = train_test_split(source, random_state=seed, **rules)
     counts = {}
-    for name, place, rows in zip(("train", "test"), (train, test), parts, strict=True):
+    for name, location, rows in zip(("train", "test"), (train, test), parts, strict=True):
         if isinstance(rows, DatasetRows):
-            counts[f"{name}_rows"] = _write_rows(place, rows, overwrite)
+            counts[f"{name}_rows"] = _write_rows(location, rows, overwrite)
         else:
-            write_frame(rows, place, overwrite)
-            counts[f"{name}_rows"] = len(read_frame(place))
+            write_frame(rows, location, overwrite)
+            counts[f"{name}_rows"] = len(read_frame(location))
     print_result({"train": train, "test": test, **counts})
 
 
-def _write_rows(place: str, rows: DatasetRows, overwrite: bool) -> int:
+def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
     write_dataset(
-        place,
+        location,
         rows.X,
         rows.y,
         feature_names=rows.feature_names,
@@ -191,22 +197,22 @@ def _write_rows(place: str, rows: DatasetRows, overwrite: bool) -> int:
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("demo-output"),
-    help="Where datasets, model and picture go; what an earlier demo left there is replaced.",
+    help="Output folder for the data, model and plot; files of an earlier demo are overwritten.",
 )
 @click.option(
     "--days",
     type=click.IntRange(min=5, max=365),
-    help="Use the first days of the year only, for a quick look.",
+    help="Use only this many days from the start of the year, for a quick run.",
 )
 @json_option
 def demo_command(directory: Path, days: int | None) -> None:
-    """Fit the New York flights of 2013, killing a worker in mid-fit.
+    """Train on the New York flights of 2013, and kill a worker during the fit.
 
-    Needs the data and matplotlib: pip install 'dask-dml[examples]'.
+    Requires the example data and matplotlib: pip install 'dask-dml[examples]'.
     """
     from dask_dml._cli import demo
 
-    print_result(demo.run(directory, days, say))
+    print_result(demo.run(directory, days, print_status))
 
 
 def parameter_options(command: Command) -> Command:
@@ -217,8 +223,8 @@ def parameter_options(command: Command) -> Command:
     return command
 
 
-def _find_estimator(name: str) -> Any:
-    """Find a class by its name, or by one such as linear-regression."""
+def _get_estimator_class(name: str) -> Any:
+    """Look up an estimator class by its name, or by an alias such as linear-regression."""
 
     def plain(name: str) -> str:
         return name.lower().replace("-", "").replace("regression", "regressor")
@@ -227,44 +233,46 @@ def _find_estimator(name: str) -> Any:
     for known, package in classes.items():
         if plain(known) == plain(name):
             return getattr(package, known)
-    raise click.UsageError(f"--estimator {name}: there is none; use one of {', '.join(classes)}")
+    raise click.UsageError(f"--estimator {name}: unknown name; use one of {', '.join(classes)}")
 
 
-def _read_settings(kind: Any, settings: Sequence[str]) -> dict[str, Any]:
-    """Read the texts NAME=VALUE of `--set`, and check the names."""
-    found = dict[str, Any]()
-    known = kind().get_params().keys() - {"runtime", "callbacks", "checkpoint"}
+def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, Any]:
+    """Parse the NAME=VALUE strings of `--set`, and validate the parameter names."""
+    parsed = dict[str, Any]()
+    known = estimator_class().get_params().keys() - {"runtime", "callbacks", "checkpoint"}
     for setting in settings:
         name, equals, text = setting.partition("=")
         if not equals or name not in known:
             raise click.UsageError(
-                f"--set {setting}: use NAME=VALUE with a parameter of {kind.__name__}, which has "
-                f"{', '.join(sorted(known))}"
+                f"--set {setting}: use NAME=VALUE with a parameter of {estimator_class.__name__}, "
+                f"which has {', '.join(sorted(known))}"
             )
-        found[name] = text
-        for read in (float, ast.literal_eval):  # the latter knows integers
+        parsed[name] = text
+        # The last parser that succeeds wins: `literal_eval` keeps integers as integers, and `float`
+        # also accepts "inf".
+        for read in (float, ast.literal_eval):
             with suppress(ValueError, SyntaxError):
-                found[name] = read(text)
-    return found
+                parsed[name] = read(text)
+    return parsed
 
 
 @click.command("fit")
 @stores_argument
-@click.option("--model", required=True, metavar="STORE", help="Where the fitted model goes.")
+@click.option("--model", required=True, metavar="STORE", help="Output path for the fitted model.")
 @click.option(
     "--estimator",
     metavar="NAME",
     default="logistic-regression",
-    help="Kind of model: a class of the package, such as Ridge or HistGradientBoostingClassifier.",
+    help="Estimator class from this package, such as Ridge or HistGradientBoostingClassifier.",
 )
 @parameter_options
 @click.option(
     "--tol",
     type=_POSITIVE,
-    help="Relative gap to reach: (objective - optimum) / objective. By default 1e-8.",
+    help="Tolerance for the relative gap, (objective - optimum) / objective. By default 1e-8.",
 )
-@click.option("--max-iter", type=click.IntRange(min=1), help="Most iterations, usually 100.")
-@click.option("--solver", type=click.Choice(OWN_SOLVERS), help="By default auto.")
+@click.option("--max-iter", type=click.IntRange(min=1), help="Iteration limit, usually 100.")
+@click.option("--solver", type=click.Choice(OWN_SOLVERS), help="Solver to use; by default auto.")
 @click.option(
     "--set",
     "settings",
@@ -277,7 +285,7 @@ def _read_settings(kind: Any, settings: Sequence[str]) -> dict[str, Any]:
     "fit_intercept",
     is_flag=True,
     callback=lambda *given: False if given[-1] else None,
-    help="Fit no intercept.",
+    help="Do not fit an intercept.",
 )
 @click.option(
     "--checkpoint",
@@ -286,12 +294,12 @@ def _read_settings(kind: Any, settings: Sequence[str]) -> dict[str, Any]:
 )
 @cluster_options
 @click.option("--target", metavar="COLUMN", help="Column to predict, if SOURCES are files.")
-@columns_option("--drop", "Column of files to leave out.")
+@columns_option("--drop", "Column of the input files to exclude.")
 @click.option(
     "--missing",
     type=click.Choice(["error", "drop"]),
     default="error",
-    help="Refuse rows of files without a target, or leave them out.",
+    help="If rows of the input files have no target: raise an error, or drop them.",
 )
 @overwrite_option
 @json_option
@@ -308,21 +316,21 @@ def fit_command(
 ) -> None:
     """Fit a model on a dataset or on files, and save it.
 
-    Several stores belong to owners who have different columns of the same rows. The rows are
-    matched by id. CSV and Parquet files may have columns of any kind, which the model learns to
-    read; it then takes such files to predict.
+    Several stores are treated as parties that hold different columns of the same rows, and are
+    joined by id. CSV and Parquet files may have columns of any type. Their encoding is saved with
+    the model, which can then predict from files of the same form.
     """
     given = {name: value for name, value in parameters.items() if value is not None}
-    kind = _find_estimator(estimator)
+    kind = _get_estimator_class(estimator)
     options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
     for name in given.keys() - kind().get_params().keys():
         raise click.UsageError(f"{options[name]} is not an option of {estimator}")
     given |= _read_settings(kind, settings)
-    check_free(find_place(model), overwrite, "model")
+    check_free(resolve_location(model), overwrite, "model")
     history = History()
-    fitted = kind(**given, callbacks=[history, _say_event])
+    fitted = kind(**given, callbacks=[history, _print_progress])
     use_cluster()
-    X, y = open_rows(stores, target, drop, missing)
+    X, y = open_inputs(stores, target, drop, missing)
     if is_classifier(fitted):
         _check_classes(X, y)
     table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator))
@@ -350,38 +358,38 @@ def fit_command(
     )
 
 
-def _say_event(event: Event) -> None:
-    """Print the rounds of a fit, if no progress bar shows them."""
+def _print_progress(event: Event) -> None:
+    """Print a progress line for each round of a fit, unless a progress bar is shown."""
     if shows_progress_bars():
         return
     if isinstance(event, FitStarted):
         run = event.run
-        say(f"{run.solver}: {run.n_rows:,} rows in {run.n_blocks} blocks")
+        print_status(f"{run.solver}: {run.n_rows:,} rows in {run.n_blocks} blocks")
     elif isinstance(event, RoundEnded):
         faults = "".join(f", {fault.kind}" for fault in event.result.faults)
-        measures = {"held-out rows": event.held_out, "gap": event.gap}
+        measures = {"validation": event.held_out, "gap": event.gap}
         known = "".join(f", {name} {v:.4g}" for name, v in measures.items() if not np.isnan(v))
-        say(
+        print_status(
             f"round {event.round}: objective {event.objective:.10g}{known}, "
             f"{event.result.seconds:.2f} s{faults}"
         )
 
 
 def _check_classes(X: Any, y: Any) -> None:
-    """Refuse a target with many distinct numbers for a classifier."""
+    """Raise a usage error if a classifier's target is numeric with too many distinct values."""
     if y is not None:
         name, some = y.name, y.partitions[0].compute().dropna()
     else:
-        dataset = X.of_target.dataset if isinstance(X, OwnedDataset) else X
+        dataset = X.target_party.dataset if isinstance(X, OwnedDataset) else X
         require_target(dataset)
         name, some = dataset.target or "y", dataset.sample.y
     values = np.asarray(some)
     n_values = len(np.unique(values)) if values.dtype.kind in "iuf" else 0
-    if n_values > _MOST_CLASSES:
+    if n_values > _MAX_CLASSES:
         raise click.UsageError(
-            f"the target {name!r} is a number with {n_values:,} values or more, too "
-            "many for classes: use --estimator ridge or another regression, or make text of them "
-            "if they are classes all the same"
+            f"the target {name!r} is numeric with at least {n_values:,} distinct values, too many "
+            "for classification: use --estimator ridge or another regressor, or convert the values "
+            "to strings if they really are classes"
         )
 
 
@@ -399,14 +407,14 @@ def _parse_out(value: str) -> Path:
     required=True,
     metavar="FILE",
     type=_parse_out,
-    help="File to write: .csv, .parquet or .npy, told by the suffix.",
+    help="Output file; its extension selects the format: .csv, .parquet or .npy.",
 )
-@click.option("--proba", is_flag=True, help="Also the probability of each class.")
-@columns_option("--keep", "Column of files to write beside the predictions, unchanged.")
+@click.option("--proba", is_flag=True, help="Also write the probability of each class.")
+@columns_option("--keep", "Column of the input files to copy to the output unchanged.")
 @click.option(
     "--on-mismatch",
     type=click.Choice(["warn", "raise"]),
-    help="What to do if files do not match the training data; by default what the model says.",
+    help="What to do if files do not match the training data; by default the model's setting.",
 )
 @cluster_options
 @overwrite_option
@@ -420,21 +428,21 @@ def predict_command(
     on_mismatch: str | None,
     overwrite: bool,
 ) -> None:
-    """Predict the rows of a dataset or of files, in their order.
+    """Write a prediction for each row of a dataset or of files, in input order.
 
-    CSV and Parquet have columns id (if the dataset has ids), prediction and, with --proba,
-    proba_CLASS for each class. NPY has the predictions, shape (n,), or with --proba the
-    probabilities, shape (n, K), in the order of the model's classes.
+    CSV and Parquet output has the columns id (if the dataset has ids), prediction and, with
+    --proba, proba_CLASS for each class. NPY output has the predictions, shape (n,), or with --proba
+    the probabilities, shape (n, K), in the order of the model's classes.
     """
     fitted = load_model(model)
     if proba and not is_classifier(fitted):
         raise click.UsageError(
-            f"--proba needs a classifier, {model} holds a {type(fitted).__name__}"
+            f"--proba needs a classifier, but {model} holds a {type(fitted).__name__}"
         )
     if on_mismatch is not None:
         vectorizers = [step for step in walk_steps(fitted) if hasattr(step, "on_mismatch")]
         if not vectorizers:
-            raise click.UsageError(f"--on-mismatch needs a TableVectorizer, and {model} has none")
+            raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {model} has none")
         for vectorizer in vectorizers:
             vectorizer.set_params(on_mismatch=on_mismatch)
     if out.exists() and not overwrite:
@@ -442,7 +450,7 @@ def predict_command(
     use_cluster()
     columns: dict[str, Any] = {}
     if are_table_files(stores):
-        rows, parts, read_verbatim = open_for(fitted, list(stores))
+        rows, parts, read_verbatim = open_for_model(fitted, list(stores))
         require_columns(rows, "--keep", keep)
         if keep:
             read = dask.delayed(partial(read_verbatim, columns=[*dict.fromkeys(keep)]))
@@ -451,7 +459,8 @@ def predict_command(
         rows = open_stores(stores)
         if rows.ids is not None:
             columns["id"] = rows.ids
-    if isinstance(fitted, Pipeline) and len(fitted) > 1:  # so that rows are checked once
+    # The transformers run separately, so that the input is validated once and not for each output.
+    if isinstance(fitted, Pipeline) and len(fitted) > 1:
         rows, fitted = fitted[:-1].transform(rows), fitted[-1]
     rows = _read_once(rows)
     columns["prediction"] = fitted.predict(rows)
@@ -466,7 +475,7 @@ def predict_command(
 
 
 def _read_once(rows: Any) -> Any:
-    """Optimise the graph now, so that predictions and probabilities share one read of files."""
+    """Optimise the graph now, so that predictions and probabilities share one read of the files."""
     if isinstance(rows, EncodedRows):
         return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
     if not is_dask_frame(rows):
@@ -477,7 +486,7 @@ def _read_once(rows: Any) -> Any:
 
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Compute lazy columns and yield their blocks in order, with a few in memory at a time."""
+    """Compute lazy columns and yield their blocks in order, with only a few in memory at a time."""
     parts = [
         values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
         for values in columns.values()
@@ -496,16 +505,16 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
 @click.argument("model")
 @stores_argument
 @cluster_options
-@click.option("--target", metavar="COLUMN", help="Column that was predicted, for files.")
+@click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @json_option
 def evaluate_command(model: str, stores: tuple[str, ...], target: str | None) -> None:
-    """Measure a model on a dataset or files with a known target.
+    """Evaluate a model on a dataset or on files with a known target.
 
-    Classifiers have log loss, accuracy, F1 and, for two classes, ROC AUC, among others. Regressors
-    have R2 and several mean errors. The sample weights of the dataset count. Targets and scores of
-    all rows have to fit into the memory of this process.
+    Classification metrics include log loss, accuracy, F1 and, for two classes, ROC AUC. Regression
+    metrics include R2, RMSE and mean absolute error. The dataset's sample weights are used. The
+    targets and scores of all rows must fit in the memory of this process.
     """
     fitted = load_model(model)
     use_cluster()
-    scored = score_rows(fitted, *open_rows(stores, target, fitted=fitted))
-    print_result(measure(fitted, scored) | {"weighted": scored.sample_weight is not None})
+    scored = score_rows(fitted, *open_inputs(stores, target, fitted=fitted))
+    print_result(compute_metrics(fitted, scored) | {"weighted": scored.sample_weight is not None})

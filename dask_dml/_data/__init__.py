@@ -1,1 +1,1 @@
-"""Datasets: Zarr on disk, dask arrays in memory."""
+"""Input handling and datasets, which are Zarr stores on disk and dask arrays in memory."""

@@ -1,12 +1,12 @@
-"""Blocks of rows for the runtime, from anything an estimator was given.
+"""Present any input of an estimator to the runtime as blocks of rows.
 
-A `Source` says how rows are cut into blocks and loads one block at a time. `ArraySource` has its
-rows in this process; `DaskSource` has dask arrays, whose blocks may be in a store, on a cluster, or
-not computed yet.
+A `Source` defines how the rows are split into blocks and loads one block at a time. `ArraySource`
+holds its rows in this process. `DaskSource` holds dask arrays, whose blocks may be in a store, on a
+cluster, or not computed yet.
 
-The columns may be cut too, into *parts*. The columns of one part in one block of rows are a *column
-block*. Column blocks are numbered from left to right and then downwards. If columns are not cut,
-each block has one column block, with its own number.
+The columns may also be split, into *parts*. The columns of one part within one block of rows form a
+*column block*. Column blocks are numbered in row-major order. If the columns are not split, each
+block consists of a single column block with the same index.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from dask.delayed import Delayed, delayed
 from dask.optimization import cull
 from numpy.typing import NDArray
 
-from dask_dml._data.chunking import FEWEST_PARTS, choose_grid, split_rows
-from dask_dml._data.dask_collections import align_row_chunks, delayed_chunks, find_chunk_sizes
+from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
+from dask_dml._data.dask_collections import align_row_chunks, delayed_chunks, with_known_chunks
 from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
@@ -47,14 +47,14 @@ from dask_dml.errors import DataError
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
-# Blocks that are read while an earlier one is in use.
+# Number of blocks to prefetch while an earlier block is in use.
 READ_AHEAD = 2
 
 
 class RawBlock(NamedTuple):
-    """X of shape (n, p), y of shape (n,) and weights of shape (n,) or None, as they were given.
+    """A block as the user passed it: X of shape (n, p), y of shape (n,), weights (n,) or None.
 
-    If columns are cut, only one of the column blocks has y and the weights.
+    If the columns are split, only one of the column blocks holds y and the weights.
     """
 
     X: Any
@@ -62,13 +62,13 @@ class RawBlock(NamedTuple):
     sample_weight: NDArray[np.generic] | None
 
 
-# Loads one block; can be pickled and called on the machine that needs the block.
+# A loader loads one block. It is picklable, so it can run on the machine that needs the block.
 BlockLoader = Callable[[], RawBlock]
 
 
-@dataclass(frozen=True)  # slots are slow to pickle, and calls send one range for each block
+@dataclass(frozen=True)  # Slots are slow to pickle, and RPCs send one range per block.
 class RowRange:
-    """A range of rows in a chunk; None as ``stop`` is the end of the chunk."""
+    """A range of rows in a chunk; ``stop=None`` means the end of the chunk."""
 
     start: int
     stop: int | None
@@ -77,15 +77,15 @@ class RowRange:
 WHOLE = RowRange(0, None)
 
 
-class Cut(NamedTuple):
-    """A block as a range of rows in a chunk."""
+class ChunkSlice(NamedTuple):
+    """The location of a block: the index of a chunk and a range of rows in that chunk."""
 
     chunk: int
     rows: RowRange
 
 
 def slice_rows(values: Any, rows: RowRange) -> Any:
-    """Return some rows of X, y or weights without copying their values."""
+    """Return a range of rows of X, y or the weights without copying the values."""
     if rows == WHOLE:
         return values
     if is_csr(values):
@@ -94,86 +94,86 @@ def slice_rows(values: Any, rows: RowRange) -> Any:
 
 
 def slice_block(block: RawBlock, rows: RowRange) -> RawBlock:
-    """Return some rows of a block without copying their values."""
+    """Return a range of rows of a block without copying the values."""
     return RawBlock(*(None if values is None else slice_rows(values, rows) for values in block))
 
 
 @dataclass(frozen=True, slots=True)
 class PartLoader:
-    """Loads a block that is a part of a chunk; parts of one chunk may be read together."""
+    """Loads a block that is a slice of a chunk. Slices of the same chunk can share one read."""
 
     whole: BlockLoader
-    cut: Cut
+    chunk_slice: ChunkSlice
 
     def __call__(self) -> RawBlock:
-        return slice_block(self.whole(), self.cut.rows)
+        return slice_block(self.whole(), self.chunk_slice.rows)
 
 
 def shares_chunk(block: object, other: object) -> bool:
-    """Whether two loaders load parts of the same chunk, so that reading it once is enough."""
+    """Whether two loaders load slices of the same chunk, which then has to be read only once."""
     return (
         isinstance(block, PartLoader)
         and isinstance(other, PartLoader)
-        and block.cut.chunk == other.cut.chunk
+        and block.chunk_slice.chunk == other.chunk_slice.chunk
     )
 
 
-def find_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
-    """Return the numbers of the blocks that are in the same chunk as the block before them."""
+def list_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
+    """Return the indices of the blocks that lie in the same chunk as the preceding block."""
     pairs = enumerate(pairwise(loaders), 1)
     return frozenset(number for number, (other, block) in pairs if shares_chunk(block, other))
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnLayout:
-    """The cut of a source's columns into parts, and the owners of columns or rows."""
+    """How a source's columns are split into parts, and which parties own its columns or rows."""
 
-    edges: tuple[int, ...]  # first column of each part, and the number of all columns
-    # The owner of each part, whose workers alone may read it; empty if all workers may.
-    owners: tuple[str, ...]
-    of_target: int = 0  # number of the part that has the target and the weights
-    # The owner of each block of whole rows; empty if rows have no owners.
-    block_owners: tuple[str, ...] = ()
+    edges: tuple[int, ...]  # first column of each part, followed by the total number of columns
+    # The party that owns each part. Only its workers may read the part; "" allows all workers.
+    parties: tuple[str, ...]
+    target_part: int = 0  # index of the part that holds the target and the weights
+    # The party that owns each block of rows; empty if the rows do not belong to parties.
+    block_parties: tuple[str, ...] = ()
 
     @property
     def n_parts(self) -> int:
         """Number of column blocks in each block."""
-        return len(self.owners)
+        return len(self.parties)
 
     @property
     def is_owned(self) -> bool:
-        """Whether some columns or rows have an owner."""
-        return any(self.all_owners)
+        """Whether any columns or rows belong to a party."""
+        return any(self.all_parties)
 
     @property
-    def all_owners(self) -> tuple[str, ...]:
-        """Each owner once; an empty name stands for data without an owner."""
-        return tuple(dict.fromkeys(self.block_owners or self.owners))
+    def all_parties(self) -> tuple[str, ...]:
+        """The distinct party names; "" stands for data that belongs to no party."""
+        return tuple(dict.fromkeys(self.block_parties or self.parties))
 
-    def owner(self, number: int) -> str:
-        """Return the owner of a column block; empty if it has none."""
-        if self.block_owners:
-            return self.block_owners[self.block(number)]
-        return self.owners[number % self.n_parts]
+    def party(self, number: int) -> str:
+        """Return the party that owns a column block, or "" if there is none."""
+        if self.block_parties:
+            return self.block_parties[self.block(number)]
+        return self.parties[number % self.n_parts]
 
     def block(self, number: int) -> int:
         """Return the block that a column block belongs to."""
         return number // self.n_parts
 
     def in_block(self, block: int) -> range:
-        """Return the numbers of the column blocks in a block."""
+        """Return the indices of the column blocks in a block."""
         return range(block * self.n_parts, (block + 1) * self.n_parts)
 
 
 class Source(Protocol):
-    """Rows in blocks.
+    """Training data that is split into blocks of rows.
 
-    - ``feature_names``: names of the columns; x0, x1, ... if they have none.
-    - ``row_chunks``: rows of each block.
-    - ``block_nbytes``, ``column_block_nbytes``: bytes of X in memory, of each block and of each
+    - ``feature_names``: the column names, or x0, x1, ... if the columns are unnamed.
+    - ``row_chunks``: the number of rows in each block.
+    - ``block_nbytes``, ``column_block_nbytes``: the in-memory size of X in bytes, per block and per
       column block.
-    - ``read_nbytes``: bytes of the largest part of a table that blocks are made of; 0 if they are
-      read as they are.
+    - ``read_nbytes``: the size in bytes of the largest raw partition from which blocks are encoded,
+      or 0 if blocks are read without encoding.
     """
 
     @property
@@ -194,7 +194,7 @@ class Source(Protocol):
 
 
 class WholeRows:
-    """The properties of a `Source` that has its rows in this process."""
+    """Mixin with the properties of a `Source` whose rows are all in this process."""
 
     feature_names: tuple[str, ...]
     block_nbytes: Any
@@ -202,7 +202,7 @@ class WholeRows:
 
     @property
     def columns(self) -> ColumnLayout:
-        """Columns are not cut."""
+        """A layout with a single part, since the columns are not split."""
         return ColumnLayout((0, len(self.feature_names)), ("",))
 
     @property
@@ -213,7 +213,7 @@ class WholeRows:
 
 @dataclass(frozen=True, eq=False)
 class ArraySource(WholeRows):
-    """Rows in this process: an array or CSR matrix X, which ``row_chunks`` cuts into blocks."""
+    """In-memory data: an array or CSR matrix X, split into blocks according to ``row_chunks``."""
 
     X: Any
     y: NDArray[np.generic]
@@ -226,7 +226,7 @@ class ArraySource(WholeRows):
         return tuple(float(matrix_nbytes(load().X)) for load in self.loaders())
 
     def loaders(self) -> list[BlockLoader]:
-        """Return one loader for each block; they copy nothing."""
+        """Return one loader per block. The loaders return views, not copies."""
         whole = RawBlock(self.X, self.y, self.sample_weight)
         edges = np.cumsum((0, *self.row_chunks)).tolist()
         return [partial(slice_block, whole, RowRange(*own)) for own in pairwise(edges)]
@@ -234,7 +234,7 @@ class ArraySource(WholeRows):
 
 @dataclass(frozen=True, slots=True)
 class GraphLoader:
-    """Computes one block from its own part of a task graph, in the process that calls it."""
+    """Computes one block from its subgraph of a task graph, in the calling process."""
 
     graph: Mapping[Any, Any]
     keys: tuple[Any, ...]
@@ -252,27 +252,30 @@ def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
     return make_raw_block(dask.compute(*parts))
 
 
-def load_column_blocks(loaders: Sequence[BlockLoader], of_target: int) -> RawBlock:
+def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawBlock:
     """Load one block from its column blocks."""
     loaded = [load() for load in loaders]
-    return loaded[of_target]._replace(X=ColumnBlocks(tuple(each.X for each in loaded)))
+    return loaded[target_part]._replace(X=ColumnBlocks(tuple(each.X for each in loaded)))
 
 
 def make_raw_block(values: Sequence[Any]) -> RawBlock:
-    """Make a block of X alone, of X and y, or of X, y and weights."""
+    """Build a block from (X,), (X, y) or (X, y, sample_weight)."""
     return RawBlock(*values, *(None for _ in range(3 - len(values))))
 
 
 @dataclass(frozen=True, eq=False)
 class DaskSource:
-    """Rows in dask arrays with the same row chunks.
+    """Training data in dask arrays that have identical row chunks.
 
-    ``parts`` are X, or its columns side by side; each chunk of columns makes column blocks of its
-    own. If there is only one, large chunks are split into several blocks. ``known_nbytes`` are the
-    bytes of X in each chunk, row by row, if they are known without computing it. ``owners`` has the
-    owner of each chunk of columns, or is empty, and ``of_target`` is the number of the chunk of
-    columns that has y and the weights. ``chunk_owners`` has the owner of each chunk of rows, or is
-    empty. See `split_rows` for ``fewest_parts``; with 0, chunks stay whole.
+    - ``parts``: X, or several arrays that hold its columns side by side. Each column chunk yields
+      its own column blocks. If there is only one column chunk, large chunks are split into several
+      blocks.
+    - ``known_nbytes``: the size of each chunk of X in bytes, in row-major order, if it is known
+      without computing X.
+    - ``parties``: the party that owns each column chunk; may be empty.
+    - ``target_part``: the index of the column chunk that holds y and the weights.
+    - ``chunk_parties``: the party that owns each row chunk; may be empty.
+    - ``min_parts``: see `split_rows`. With 0, chunks are never split.
     """
 
     parts: tuple[da.Array, ...]
@@ -280,20 +283,20 @@ class DaskSource:
     sample_weight: da.Array | None
     feature_names: tuple[str, ...]
     known_nbytes: tuple[float, ...] | None = None
-    owners: tuple[str, ...] = ()
-    of_target: int = 0
-    chunk_owners: tuple[str, ...] = ()
+    parties: tuple[str, ...] = ()
+    target_part: int = 0
+    chunk_parties: tuple[str, ...] = ()
     read_nbytes: float = 0.0
-    fewest_parts: int = FEWEST_PARTS
+    min_parts: int = MIN_PARTS
 
     @cached_property
     def columns(self) -> ColumnLayout:
-        """The cut of the columns, and the owners."""
+        """How the columns are split, and which parties own the data."""
         widths = [int(width) for part in self.parts for width in part.chunks[1]]
-        owners = self.owners or ("",) * len(widths)
-        pairs = zip(self.chunk_owners, self._split, strict=True) if self.chunk_owners else ()
-        block_owners = tuple(owner for owner, blocks in pairs for _ in blocks)
-        return ColumnLayout(column_edges(widths), owners, self.of_target, block_owners)
+        parties = self.parties or ("",) * len(widths)
+        pairs = zip(self.chunk_parties, self._split, strict=True) if self.chunk_parties else ()
+        block_parties = tuple(party for party, blocks in pairs for _ in blocks)
+        return ColumnLayout(column_edges(widths), parties, self.target_part, block_parties)
 
     @property
     def row_chunks(self) -> tuple[int, ...]:
@@ -315,16 +318,16 @@ class DaskSource:
         return tuple(sum(nbytes[at : at + n_parts]) for at in range(0, len(nbytes), n_parts))
 
     @property
-    def cuts(self) -> list[Cut]:
-        """The chunk and the rows of each column block."""
+    def chunk_slices(self) -> list[ChunkSlice]:
+        """The chunk index and the row range of each column block."""
         if self.columns.n_parts > 1:
-            return [Cut(chunk, WHOLE) for chunk in range(len(self._chunk_nbytes))]
-        cuts = []
+            return [ChunkSlice(chunk, WHOLE) for chunk in range(len(self._chunk_nbytes))]
+        chunk_slices = []
         for chunk, parts in enumerate(self._split):
             starts = (0, *accumulate(parts[:-1]))
             ranges = zip(starts, (*starts[1:], None), strict=True)
-            cuts += [Cut(chunk, RowRange(*rows)) for rows in ranges]
-        return cuts
+            chunk_slices += [ChunkSlice(chunk, RowRange(*rows)) for rows in ranges]
+        return chunk_slices
 
     @property
     def _rows(self) -> list[int]:
@@ -332,10 +335,10 @@ class DaskSource:
 
     @cached_property
     def _split(self) -> list[tuple[int, ...]]:
-        """Rows of the blocks in each row of chunks."""
-        if not self.fewest_parts or sum(part.numblocks[1] for part in self.parts) > 1:
+        """The row counts of the blocks into which each row chunk is split."""
+        if not self.min_parts or sum(part.numblocks[1] for part in self.parts) > 1:
             return [(n,) for n in self._rows]
-        return split_rows(self._rows, self._chunk_nbytes, self.fewest_parts)
+        return split_rows(self._rows, self._chunk_nbytes, self.min_parts)
 
     @cached_property
     def _chunk_nbytes(self) -> tuple[float, ...]:
@@ -350,20 +353,20 @@ class DaskSource:
         return (*self.parts, *(a for a in (self.y, self.sample_weight) if a is not None))
 
     def chunks(self) -> list[tuple[Delayed, ...]]:
-        """Return the chunks of X as Delayed; the target's column blocks also have y and weights."""
+        """Return the chunks of X as Delayed; those of the target part come with y and weights."""
         chunks = delayed_chunks(*self.arrays)
         X = np.hstack(chunks[: len(self.parts)])
-        # y has one chunk of columns, so its chunks and those of the weights make flat lists.
+        # y has a single column chunk, so the chunks of y and the weights flatten to one per row.
         targets = zip(*(column.ravel() for column in chunks[len(self.parts) :]), strict=True)
         return [
-            (chunk, *target) if number == self.of_target else (chunk,)
+            (chunk, *target) if number == self.target_part else (chunk,)
             for row, target in zip(X, targets, strict=True)
             for number, chunk in enumerate(row)
         ]
 
     @property
     def is_on_cluster(self) -> bool:
-        """Whether a cluster holds computed data of these arrays."""
+        """Whether any of the arrays depends on data that is persisted on a cluster."""
         return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
@@ -373,13 +376,15 @@ class DaskSource:
                 partial(
                     load_column_blocks,
                     [whole[number] for number in columns.in_block(block)],
-                    self.of_target,
+                    self.target_part,
                 )
                 for block in range(len(self._rows))
             ]
         return [
-            whole[cut.chunk] if cut.rows == WHOLE else PartLoader(whole[cut.chunk], cut)
-            for cut in self.cuts
+            whole[chunk_slice.chunk]
+            if chunk_slice.rows == WHOLE
+            else PartLoader(whole[chunk_slice.chunk], chunk_slice)
+            for chunk_slice in self.chunk_slices
         ]
 
     def chunk_loaders(self) -> list[BlockLoader]:
@@ -395,21 +400,21 @@ def needs_cluster(graph: Mapping[Any, Any]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
     return any(
         type(task).__module__.startswith("distributed")
-        # Frames made of such data name its keys, and leave its tasks out of their graphs.
+        # A frame built on persisted data refers to its keys but omits its tasks from the graph.
         or not graph.keys() >= getattr(task, "dependencies", frozenset())
         for task in graph.values()
     )
 
 
 def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Any, Any]:
-    """Return the tasks that make the chunks, by key."""
-    # Chunks of an array share its whole graph: merging each graph once saves time.
+    """Return a single graph with all tasks that compute the chunks."""
+    # All chunks of an array share the array's graph, so merging each graph only once saves time.
     graphs = {id(part.dask): part.dask for chunk in chunks for part in chunk}
     return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
 
 
-def find_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Any]:
-    """Return the keys that a task needs; Dask writes tasks as objects or as tuples."""
+def get_task_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Any]:
+    """Return the keys that a task depends on, whether it is a task object or a legacy tuple."""
     task = graph.get(key)
     if isinstance(task, tuple):
         return get_dependencies(graph, key)
@@ -417,9 +422,9 @@ def find_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Any]:
 
 
 def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
-    """Return a source of the same data whose columns are not cut.
+    """Return a source with the same data in which the columns are not split.
 
-    With ``is_recut`` it gets new row chunks, of a size that several workers can share.
+    With ``is_recut``, the rows are also rechunked to a size that spreads well over several workers.
     """
     X = source.parts[0] if len(source.parts) == 1 else da.concatenate(source.parts, axis=1)
     rows: Any = X.chunks[0]
@@ -437,11 +442,11 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
 
 
 def _estimate_value_nbytes(part: da.Array) -> float:
-    """Return the mean bytes of a value of an array, which for sparse rows may be less than one."""
+    """Estimate the mean bytes per element of an array, which can be below 1 for sparse data."""
     if not (is_csr(part._meta) or isinstance(part._meta, CategoricalBlock)):
         return float(part.dtype.itemsize)
-    # The number of stored values is unknown before a chunk is computed: the first one with rows
-    # stands for all.
+    # The number of stored values is unknown until a chunk is computed, so we extrapolate from the
+    # first non-empty chunk.
     chunk = int(np.argmax(np.array(part.chunks[0]) > 0))
     first = part.to_delayed(optimize_graph=True)[chunk][0]
     nbytes: int = delayed(matrix_nbytes)(first).compute()
@@ -454,18 +459,18 @@ def dask_source(
     sample_weight: da.Array | None,
     feature_names: Sequence[str] | None,
 ) -> DaskSource:
-    """Make a source of dask arrays, whose row chunks become those of X.
+    """Build a source from dask arrays, rechunking y and the weights to match the rows of X.
 
-    X may be several arrays: the columns side by side, with the same row chunks. y has shape (n,),
-    or (n, T) for several targets. Without ``feature_names``, columns are named x0, x1, ...
-    DataError refuses dimensions or lengths that do not match.
+    X may be several arrays with identical row chunks, which hold the columns side by side. y has
+    shape (n,), or (n, T) for multiple targets. Without ``feature_names``, the columns are named x0,
+    x1, ... Raises DataError if the dimensions or lengths do not match.
     """
     parts: tuple[da.Array, ...] = (X,) if isinstance(X, da.Array) else tuple(X)
     columns = {"y": y} if sample_weight is None else {"y": y, "sample_weight": sample_weight}
     for name, column in columns.items():
         if column.ndim != 1 and not (name == "y" and column.ndim == 2):
             raise DataError(f"{name} must have 1 dimension, found {column.ndim}: {column.shape}")
-    known = find_chunk_sizes(*map(_check_matrix, parts), *columns.values())
+    known = with_known_chunks(*map(_check_matrix, parts), *columns.values())
     parts = tuple(known[: len(parts)])
     n_rows, n_columns = parts[0].shape[0], sum(part.shape[1] for part in parts)
     aligned = align_row_chunks(parts[0], **dict(zip(columns, known[len(parts) :], strict=True)))
@@ -478,52 +483,52 @@ def dask_source(
 
 
 def _check_matrix(X: da.Array) -> da.Array:
-    """Refuse other arrays than matrices of numbers; convert sparse blocks to CSR."""
+    """Check that X is a numeric matrix, and convert sparse blocks to CSR."""
     if X.ndim != 2:
         raise DataError(f"X must have 2 dimensions, found {X.ndim}: shape {X.shape}")
     if X.dtype.kind not in "biufO":
         raise DataError(f"X holds {X.dtype} values and real numbers are needed: convert it")
     if scipy.sparse.issparse(X._meta) and not is_csr(X._meta):
-        form = partial(as_csr, dtype=X.dtype)
-        X = da.map_blocks(form, X, dtype=X.dtype, meta=empty_csr(X.shape[1], X.dtype))
+        to_csr = partial(as_csr, dtype=X.dtype)
+        X = da.map_blocks(to_csr, X, dtype=X.dtype, meta=empty_csr(X.shape[1], X.dtype))
     return X
 
 
 def read_ahead(
     blocks: Iterable[T | BlockLoader], n_ahead: int = READ_AHEAD
 ) -> Iterator[T | RawBlock]:
-    """Yield blocks, loading two of them while an earlier one is in use.
+    """Yield blocks, prefetching the next two while the current one is in use.
 
-    So a slow store has two requests at a time, and decoding can use two cores. With ``n_ahead=0``,
-    each is loaded when the earlier ones are no longer in use.
+    This keeps two requests in flight to a slow store and lets decoding use two cores. With
+    ``n_ahead=0``, a block is loaded only once the earlier ones are no longer in use.
     """
     with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="dml-read-ahead") as readers:
-        coming: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
+        pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
         for block in blocks:
-            if coming and shares_chunk(block, coming[-1][0][-1]):
-                coming[-1][0].append(block)
+            if pending and shares_chunk(block, pending[-1][0][-1]):
+                pending[-1][0].append(block)
                 continue
             reading = None
             if not isinstance(block, tuple):
-                while coming and n_ahead == 0:
-                    yield from _take_read(*coming.popleft())
+                while pending and n_ahead == 0:
+                    yield from _take_read(*pending.popleft())
                 loader = block.whole if isinstance(block, PartLoader) else block
-                # In the context of this task, where user code may ask for its worker.
+                # The loader runs in this task's context because user code may call `get_worker`.
                 reading = readers.submit(copy_context().run, loader)
-            if len(coming) > READ_AHEAD - 1:
-                yield from _take_read(*coming.popleft())
-            coming.append(([block], reading))
-        while coming:
-            yield from _take_read(*coming.popleft())
+            if len(pending) > READ_AHEAD - 1:
+                yield from _take_read(*pending.popleft())
+            pending.append(([block], reading))
+        while pending:
+            yield from _take_read(*pending.popleft())
 
 
 def _take_read(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
-    """Yield the blocks that one read provides."""
+    """Yield the blocks that come from a single read."""
     for block in blocks:
         if isinstance(block, tuple):
             yield block
         elif reading is not None:
-            rows = block.cut.rows if isinstance(block, PartLoader) else WHOLE
+            rows = block.chunk_slice.rows if isinstance(block, PartLoader) else WHOLE
             yield slice_block(reading.result(), rows)

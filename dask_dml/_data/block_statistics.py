@@ -1,6 +1,6 @@
-"""Statistics of the blocks of a table, each computed once, where the block is.
+"""Per-block statistics of a table, computed once on the worker that holds the block.
 
-Workers import this module, and do without pandas, which would take 65 MB in each.
+Workers import this module, so it avoids pandas, which would add 65 MB to each of them.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from dask_dml._matrix.statistics import (
     ColumnStatistics,
     Quantiles,
     column_statistics,
-    find_quantiles,
+    compute_quantiles,
 )
 from dask_dml._utils.typing import Array
 
-# Quantiles of all rows that are kept, in steps of half a per cent, and those that tables show.
+# Quantile levels kept for the whole table, in steps of 0.5 %, and the indices of those displayed.
 RANKS = np.linspace(0.0, 1.0, 201)
 SHOWN_RANKS = [2, 10, 50, 100, 150, 190, 198]
-# Rows in the samples of all data and of one block: their quantiles have rank errors below 0.6 % and
-# 1.5 % with 99 % probability.
+# Sample sizes in rows for the whole table and for one block. With 99 % probability, the rank error
+# of their quantiles is below 0.6 % and 1.5 % respectively.
 _SAMPLE_ROWS = 2**16
 _BLOCK_SAMPLE_ROWS = 2**13
-# Values in the sample of all data, which take up to 256 MB. Wide blocks have fewer rows in it.
+# The whole-table sample is capped at this many values (256 MB), so wide tables get fewer rows.
 _SAMPLE_VALUES = 2**25
 
 
 class Summary(NamedTuple):
-    """Statistics of p columns over some rows, and their quantiles at ``SHOWN_RANKS``."""
+    """Statistics of p columns over a set of rows, and their quantiles at ``SHOWN_RANKS``."""
 
     statistics: ColumnStatistics
     quantiles: Array
@@ -54,9 +54,9 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True)
 class Columns:
-    """Names and statistics of columns, and their quantiles at ``RANKS``, in all rows.
+    """Column names, with statistics and quantiles at ``RANKS`` over the whole table.
 
-    ``blocks`` has a summary for each row of blocks.
+    ``blocks`` holds one summary per row chunk.
     """
 
     names: tuple[str, ...]
@@ -70,11 +70,11 @@ class Columns:
         return Summary(self.statistics, self.quantiles.values[SHOWN_RANKS])
 
     def select(self, names: Sequence[str]) -> Columns:
-        """Return the named columns, in the given order and without their blocks."""
-        place = {name: j for j, name in enumerate(self.names)}
-        at = np.array([place[name] for name in names], dtype=np.intp)
-        quantiles = Quantiles(self.quantiles.n_values[at], self.quantiles.values[:, at])
-        return Columns(tuple(names), self.statistics.take(at), quantiles, ())
+        """Return the named columns in the given order, without the per-block summaries."""
+        index_of = {name: j for j, name in enumerate(self.names)}
+        indices = np.array([index_of[name] for name in names], dtype=np.intp)
+        quantiles = Quantiles(self.quantiles.n_values[indices], self.quantiles.values[:, indices])
+        return Columns(tuple(names), self.statistics.take(indices), quantiles, ())
 
 
 def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
@@ -90,7 +90,7 @@ def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     ]
     summaries = [[summary for summary, _ in row] for row in parts]
     samples = [[sample for _, sample in column] for column in zip(*parts, strict=True)]
-    sampled = [delayed(find_quantiles)(delayed(stack_rows)(column), RANKS) for column in samples]
+    sampled = [delayed(compute_quantiles)(delayed(stack_rows)(column), RANKS) for column in samples]
     by_row, by_column = run([summaries, sampled], is_local)
     blocks = tuple(Summary.concatenate(row) for row in by_row)
     first, *others = (block.statistics for block in blocks)
@@ -99,24 +99,25 @@ def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) ->
 
 
 def summarise_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
-    """Summarise a block, and return its rows in the sample of all data, which `draw_sample` counts.
+    """Summarise a block, and return the rows that it contributes to the whole-table sample.
 
-    ``start`` is the number of its first row.
+    ``start`` is the global index of the block's first row. ``n_sampled`` is the number of rows to
+    contribute, as determined by `draw_sample`.
     """
     if not (is_csr(X) or isinstance(X, CategoricalBlock)):
         X = dense_block(X)
     ranks = rank_rows(np.arange(start, start + X.shape[0]))
     own = choose_rows(ranks, max(n_sampled, _BLOCK_SAMPLE_ROWS))
     rows = X[own]
-    quantiles = find_quantiles(rows, RANKS[SHOWN_RANKS]).values
+    quantiles = compute_quantiles(rows, RANKS[SHOWN_RANKS]).values
     return Summary(column_statistics(X), quantiles), rows[choose_rows(ranks[own], n_sampled)]
 
 
 def count_classes(y: da.Array, classes: Sequence[Any]) -> list[list[int]]:
     """Count the rows of each class in each block."""
     count = delayed(_count_in_block, pure=False)
-    found: list[list[int]] = run([count(block, classes) for block in y.to_delayed()], False)
-    return found
+    counts: list[list[int]] = run([count(block, classes) for block in y.to_delayed()], False)
+    return counts
 
 
 def _count_in_block(y: NDArray[Any], classes: Sequence[Any]) -> list[int]:

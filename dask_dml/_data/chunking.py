@@ -1,8 +1,8 @@
-"""Block grids: how the rows and columns of a dataset are cut into blocks.
+"""Block grids, which describe how the rows and columns of a dataset are split into blocks.
 
-A dataset of ``n`` rows and ``p`` columns is an ``R x C`` grid of blocks. A horizontal layout has
-one block across, so that rows are whole. Vertical and hybrid layouts cut the columns too. An
-`Overview` tells the sizes of the blocks, and advises better ones.
+A dataset with ``n`` rows and ``p`` columns is an ``R x C`` grid of blocks. A horizontal layout has
+``C = 1``, so every block holds complete rows. Vertical and hybrid layouts also split the columns.
+An `Overview` reports the block sizes and suggests better ones.
 """
 
 from __future__ import annotations
@@ -24,39 +24,39 @@ from dask_dml.errors import DataError, IncompatibleError
 
 Layout = Literal["horizontal", "vertical", "hybrid"]
 Shape = tuple[int, ...]
-# First index and the index after the last, along each axis.
+# The half-open range (start, stop) along each axis.
 Region = tuple[tuple[int, int], ...]
 
-# From 32 MiB on, glibc's malloc gets new pages from the system for each array and returns them at
-# once: decoding a byte of a larger block takes more than twice as long.
+# For 32 MiB or more, glibc's malloc maps fresh pages for each array and unmaps them on free. That
+# makes larger blocks more than twice as slow to decode per byte.
 BLOCK_BYTES = 32_000_000
-# Below this size a block's overhead, a task and a file, counts.
+# Below this size, the per-block overhead of one task and one file becomes noticeable.
 SMALL_BLOCK_BYTES = 4_000_000
 MAX_CHUNK_BYTES = 2**31 - 2**20  # Blosc cannot compress more at once
 _BLOCKS_PER_MEMORY = 32
 _COLUMN_PARTS = 4
-# Blocks come in multiples of this number, so that 2, 4 or 8 workers share them evenly.
+# The number of blocks is rounded up to a multiple of this, to balance 2, 4 or 8 workers.
 _FAIR_MULTIPLE = 8
-# Given chunks are cut into a dozen parts or more, which any few workers share about evenly.
-FEWEST_PARTS = 12
-# Dask's default chunks of 128 MiB make four parts.
+# The user's chunks are split into at least 12 parts in total, which balances any small cluster.
+MIN_PARTS = 12
+# With this limit, one of Dask's default 128 MiB chunks is split into four parts.
 PART_BYTES = 2**25
 
 _MANY_BLOCKS = 64
-_MOST_IMBALANCE = 1.2
-# A fit that reads its data in each pass keeps half of the memory free for six blocks a thread.
+_MAX_IMBALANCE = 1.2
+# An out-of-core fit needs room for six blocks per thread within half of the memory.
 _BLOCKS_PER_THREAD = 6
-_MEMORY_SHARE = 0.5
+_MEMORY_FRACTION = 0.5
 _WIDE_COLUMNS = 2_000
 _NARROW_RATIO = 10
 
 
 @dataclass(frozen=True, slots=True)
 class BlockGrid:
-    """Sizes of the blocks into which rows and columns are cut."""
+    """The sizes of the blocks into which the rows and columns are split."""
 
-    row_chunks: tuple[int, ...]  # number of rows of each row of blocks, from the top
-    column_chunks: tuple[int, ...]  # number of columns of each column of blocks, from the left
+    row_chunks: tuple[int, ...]  # height of each row of blocks, from top to bottom
+    column_chunks: tuple[int, ...]  # width of each column of blocks, from left to right
 
     def __post_init__(self) -> None:
         for name in ("row_chunks", "column_chunks"):
@@ -68,7 +68,7 @@ class BlockGrid:
     def regular(
         cls, n_rows: int, n_columns: int, rows_per_block: int, columns_per_block: int
     ) -> BlockGrid:
-        """Cut into blocks of equal shape; the last ones may be smaller."""
+        """Build a grid of equally shaped blocks; the last one along each axis may be smaller."""
         return cls(
             _equal_chunks(n_rows, rows_per_block, "rows"),
             _equal_chunks(n_columns, columns_per_block, "columns"),
@@ -76,7 +76,7 @@ class BlockGrid:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Number of blocks down and across, ``(R, C)``."""
+        """Number of blocks along the rows and along the columns, ``(R, C)``."""
         return len(self.row_chunks), len(self.column_chunks)
 
     @property
@@ -90,13 +90,13 @@ class BlockGrid:
         return sum(self.column_chunks)
 
     def row_bounds(self, i: int) -> tuple[int, int]:
-        """Return the first row of block row ``i`` and the row after its last."""
+        """Return the half-open range of rows in block row ``i``."""
         start = sum(self.row_chunks[:i])
         return start, start + self.row_chunks[i]
 
 
 def chunk_region(shape: Shape, chunks: Shape, index: tuple[int, ...]) -> Region:
-    """Return where the chunk with an index lies in an array with chunks of one shape."""
+    """Return the region that the chunk at ``index`` covers in a regularly chunked array."""
     return tuple(
         (i * size, min((i + 1) * size, length))
         for i, size, length in zip(index, chunks, shape, strict=True)
@@ -106,13 +106,13 @@ def chunk_region(shape: Shape, chunks: Shape, index: tuple[int, ...]) -> Region:
 def make_grid(
     n_rows: int, n_columns: int, itemsize: float, chunks: Any, layout: Layout
 ) -> BlockGrid:
-    """Return the grid that a user's ``chunks`` ask for; "auto" fits blocks to this machine.
+    """Return the grid for a user's ``chunks`` argument; "auto" sizes blocks for this machine.
 
-    Otherwise ``chunks`` are the rows and columns of a block: a pair, a dict with the keys
-    ``"rows"`` and ``"columns"`` or 0 and 1, or the rows alone. None, -1 and a missing number stand
-    for the whole side. See `choose_grid` for the other parameters.
+    Any other value gives the shape of a block: a pair, a dict with the keys ``"rows"`` and
+    ``"columns"`` (or 0 and 1), or just the number of rows. None, -1 or an omitted size means the
+    whole axis. See `choose_grid` for the other parameters.
 
-    IncompatibleError says that ``chunks`` cut the columns of a horizontal layout.
+    Raises IncompatibleError if ``chunks`` would split the columns of a horizontal layout.
     """
     if isinstance(chunks, str) and chunks == "auto":
         return choose_grid(n_rows, n_columns, itemsize, layout, memory_bytes())
@@ -126,7 +126,7 @@ def make_grid(
     )
     if layout == "horizontal" and grid.shape[1] > 1:
         raise IncompatibleError(
-            f"chunks={chunks!r} cuts {n_columns} columns into {grid.shape[1]} parts, and "
+            f"chunks={chunks!r} splits {n_columns} columns into {grid.shape[1]} parts, and "
             "layout='horizontal' keeps rows whole: use layout='hybrid', or -1 for the columns"
         )
     block_bytes = grid.row_chunks[0] * grid.column_chunks[0] * itemsize
@@ -139,7 +139,7 @@ def make_grid(
 
 
 def _chunk_sizes(chunks: Any) -> Any:
-    """Return the rows and columns of a block as they were asked for."""
+    """Normalise the ``chunks`` argument to a pair (rows, columns)."""
     sizes = chunks
     if isinstance(chunks, int | np.integer) and not isinstance(chunks, bool):
         sizes = (chunks, None)
@@ -161,14 +161,15 @@ def choose_grid(
     layout: Layout = "horizontal",
     memory_bytes: int | None = None,
 ) -> BlockGrid:
-    """Choose blocks that are large enough to be worth a task and small enough to hold many.
+    """Choose blocks that are large enough to justify a task, yet small enough that many fit in RAM.
 
-    A block has at most 32 MB and a 32nd of ``memory_bytes``, the memory of the machine that will
-    hold blocks, but at least one row. From 32 MB on, the number of blocks down is a multiple of 8,
-    so that 2, 4 or 8 workers share them evenly, unless blocks would be smaller than 4 MB. Vertical
-    and hybrid grids have up to four blocks across.
+    A block holds at least one row, and otherwise at most 32 MB and at most 1/32 of
+    ``memory_bytes``, the memory of the machine that will hold the blocks. For data of 32 MB or
+    more, the number of row chunks is a multiple of 8, which balances 2, 4 or 8 workers, unless that
+    would make blocks smaller than 4 MB. Vertical and hybrid grids have up to four column chunks.
 
-    ``itemsize`` has the bytes of a value; for sparse data, all bytes divided by rows times columns.
+    ``itemsize`` is the size of one element in bytes. For sparse data, pass the total size divided
+    by ``n_rows * n_columns``.
     """
     check_layout(layout)
     if n_rows < 1 or n_columns < 1:
@@ -192,21 +193,21 @@ def choose_grid(
 
 
 def split_rows(
-    row_chunks: Sequence[int], chunk_nbytes: Sequence[float], fewest: int = FEWEST_PARTS
+    row_chunks: Sequence[int], chunk_nbytes: Sequence[float], min_parts: int = MIN_PARTS
 ) -> list[tuple[int, ...]]:
-    """Cut chunks that are too large to be shared evenly into parts.
+    """Split chunks that are too large to be distributed evenly among workers.
 
-    ``row_chunks`` and ``chunk_nbytes`` have the rows and the bytes of each chunk. The result has
-    the rows of each chunk's parts, which differ by one at most. A chunk has the fewest parts, out
-    of 1, 2, 4, ..., that are no larger than all bytes over ``fewest``. That limit is at least 4 MB
-    and at most 32 MiB. A single row may be larger.
+    ``row_chunks`` and ``chunk_nbytes`` give the number of rows and bytes in each chunk. For each
+    chunk, the result lists the row counts of its parts, which differ by at most one. The number of
+    parts is the smallest power of two for which no part exceeds ``total bytes / min_parts``, a
+    limit that is clipped to between 4 MB and 32 MiB. A part with a single row may exceed the limit.
 
     Examples
     --------
-    >>> split_rows([100, 10], [60e6, 6e6])
-    [(13, 13, 13, 13, 12, 12, 12, 12), (10,)]
+    >>> split_rows([102, 10], [60e6, 3e6], min_parts=4)
+    [(26, 26, 25, 25), (10,)]
     """
-    fair = math.ceil(sum(chunk_nbytes) / fewest)
+    fair = math.ceil(sum(chunk_nbytes) / min_parts)
     limit = min(max(fair, SMALL_BLOCK_BYTES), PART_BYTES)
     split = []
     for n_rows, nbytes in zip(row_chunks, chunk_nbytes, strict=True):
@@ -239,7 +240,7 @@ class Overview:
     block_bytes: int  # size of the largest block in memory
     total_bytes: int  # size of all features in memory
     workers: int  # number of workers; 0 if this process computes
-    # Smallest and largest share of a worker, if blocks are shared as evenly as possible.
+    # Bytes on the least and the most loaded worker if blocks are spread as evenly as possible.
     worker_bytes: tuple[int, int]
     advice: tuple[str, ...]  # see `advise`
 
@@ -247,28 +248,28 @@ class Overview:
     def of_blocks(
         cls, grid: BlockGrid, layout: Layout, row_nbytes: Sequence[int], workers: Sequence[Worker]
     ) -> Overview:
-        """Sum up the sizes of blocks; see `advise` for the parameters."""
+        """Summarise the block sizes; see `advise` for the parameters."""
         sizes = block_sizes(grid, row_nbytes)
-        shared = share_out(sizes, len(workers))
+        loads = balanced_loads(sizes, len(workers))
         return cls(
             n_blocks=len(sizes),
             block_bytes=int(max(sizes)),
             total_bytes=sum(row_nbytes),
             workers=len(workers) if is_cluster(workers) else 0,
-            worker_bytes=(int(shared[0]), int(shared[-1])),
+            worker_bytes=(int(loads[0]), int(loads[-1])),
             advice=tuple(advise(grid, layout, row_nbytes, workers)),
         )
 
     def lines(self) -> dict[str, str]:
-        """Describe the sizes in words."""
+        """Return the sizes as human-readable text, keyed by label."""
         least, most = map(format_bytes, self.worker_bytes)
-        share = most if least == most else f"{least} to {most}"
+        per_worker = most if least == most else f"{least} to {most}"
         return {
             "bytes": format_bytes(self.total_bytes),
             "bytes a block": f"{format_bytes(self.block_bytes)} at most",
-            "bytes a worker": f"{share} on each of {self.workers} workers"
+            "bytes a worker": f"{per_worker} on each of {self.workers} workers"
             if self.workers
-            else f"{share} in {THIS_PROCESS}",
+            else f"{per_worker} in {THIS_PROCESS}",
         }
 
 
@@ -281,10 +282,10 @@ def block_sizes(grid: BlockGrid, row_nbytes: Sequence[int]) -> list[float]:
     ]
 
 
-def share_out(sizes: Sequence[float], n_workers: int) -> list[float]:
-    """Return the bytes of each worker, sorted, if blocks are shared as evenly as possible."""
+def balanced_loads(sizes: Sequence[float], n_workers: int) -> list[float]:
+    """Return the sorted bytes per worker when blocks are spread as evenly as possible."""
     heap = [0.0] * n_workers
-    # The largest block that is left goes to the worker with the smallest share.
+    # Greedily assign the largest remaining block to the least loaded worker.
     for size in sorted(sizes, reverse=True):
         heapq.heapreplace(heap, heap[0] + size)
     return sorted(heap)
@@ -293,57 +294,57 @@ def share_out(sizes: Sequence[float], n_workers: int) -> list[float]:
 def advise(
     grid: BlockGrid, layout: Layout, row_nbytes: Sequence[int], workers: Sequence[Worker]
 ) -> list[str]:
-    """Advise how to change a dataset's grid, in a sentence for each problem.
+    """Suggest improvements to a dataset's grid, one sentence per problem.
 
-    ``row_nbytes`` has the bytes in memory of each row of blocks. The page on data lists when there
-    is advice.
+    ``row_nbytes`` is the in-memory size of each row of blocks. The documentation on data lists the
+    conditions under which advice is given.
     """
-    sizes, found = block_sizes(grid, row_nbytes), []
+    sizes, advice = block_sizes(grid, row_nbytes), []
     n_threads = sum(worker.n_threads for worker in workers)
     thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
     problem = ""
     if len(sizes) > _MANY_BLOCKS and sum(sizes) < len(sizes) * SMALL_BLOCK_BYTES:
         mean = format_bytes(int(sum(sizes) / len(sizes)))
-        problem = f"{len(sizes):,} blocks of {mean} on average are many small ones"
-    elif max(sizes) * _BLOCKS_PER_THREAD > _MEMORY_SHARE * thread_bytes:
+        problem = f"{len(sizes):,} blocks of {mean} on average are too many and too small"
+    elif max(sizes) * _BLOCKS_PER_THREAD > _MEMORY_FRACTION * thread_bytes:
         problem = (
             f"blocks of {format_bytes(int(max(sizes)))} are too large for workers with "
-            f"{format_bytes(thread_bytes)} a thread"
+            f"{format_bytes(thread_bytes)} per thread"
         )
     if problem:
         itemsize = sum(sizes) / (grid.n_rows * grid.n_columns)
         better = choose_grid(grid.n_rows, grid.n_columns, itemsize, layout, thread_bytes)
         chunks = better.row_chunks[0], better.column_chunks[0]
-        found.append(f"{problem}: repartition with chunks={chunks}")
+        advice.append(f"{problem}: repartition with chunks={chunks}")
     for name, side in {"rows": row_nbytes, "columns": grid.column_chunks}.items():
-        if (ratio := _imbalance(side)) > _MOST_IMBALANCE:
-            found.append(
+        if (ratio := _imbalance(side)) > _MAX_IMBALANCE:
+            advice.append(
                 f"the largest of the {name} of blocks has {ratio:.2f} times the mean of their "
                 f"bytes: repartition with chunks that divide the {name} evenly"
             )
     if len(sizes) < n_threads:
         if sum(sizes) >= max(BLOCK_BYTES, n_threads * SMALL_BLOCK_BYTES):
             rows = -(-grid.n_rows * grid.shape[1] // n_threads)
-            found.append(
+            advice.append(
                 f"{len(sizes)} blocks for {n_threads} threads, some of which have nothing to do: "
                 f"repartition with chunks=({rows}, {max(grid.column_chunks)})"
             )
-    elif (ratio := _imbalance(share_out(sizes, len(workers)))) > _MOST_IMBALANCE:
-        found.append(
-            f"{len(sizes)} blocks cannot be shared out evenly among {len(workers)} workers, of "
-            f"which one has {ratio:.2f} times the mean: repartition into more blocks, best a "
+    elif (ratio := _imbalance(balanced_loads(sizes, len(workers)))) > _MAX_IMBALANCE:
+        advice.append(
+            f"{len(sizes)} blocks cannot be distributed evenly among {len(workers)} workers, of "
+            f"which one has {ratio:.2f} times the mean: repartition into more blocks, ideally a "
             f"multiple of {len(workers)}"
         )
     shape = f"{grid.n_rows:,} rows x {grid.n_columns:,} columns"
     if layout == "horizontal" and grid.n_columns > max(_WIDE_COLUMNS, grid.n_rows):
-        found.append(f"{shape} are wide: layout='vertical' shares out the columns")
+        advice.append(f"{shape} are wide: layout='vertical' distributes the columns")
     is_narrow = grid.n_columns <= min(_WIDE_COLUMNS, grid.n_rows / _NARROW_RATIO)
     if layout == "vertical" and is_narrow:
-        found.append(
+        advice.append(
             f"{shape} are narrow: layout='horizontal' is faster, unless the columns belong to "
-            "different owners"
+            "different parties"
         )
-    return found
+    return advice
 
 
 def _imbalance(values: Sequence[float]) -> float:
@@ -352,7 +353,7 @@ def _imbalance(values: Sequence[float]) -> float:
 
 
 def as_html(facts: Mapping[str, str], X: da.Array, below: str = "") -> str:
-    """Show facts about a dataset beside Dask's picture of its blocks, for notebooks."""
+    """Render a table of dataset properties next to Dask's chunk diagram, for notebooks."""
     rows = "".join(
         f'<tr><th scope="row">{escape(name)}</th><td>{escape(fact)}</td></tr>'
         for name, fact in facts.items()

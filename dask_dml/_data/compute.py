@@ -1,6 +1,6 @@
-"""Runs tasks on the workers of the current client, or on threads of this process.
+"""Run tasks on the workers of the current client, or on threads of this process.
 
-This module calls methods of clients and does not import `distributed`.
+This module only calls methods on client objects, so it does not have to import `distributed`.
 """
 
 from __future__ import annotations
@@ -32,32 +32,33 @@ from dask_dml.errors import ClusterError, NoWorkersError
 
 logger = logging.getLogger(__name__)
 
-# Seconds to wait for workers, unless FaultPolicy(wait_for_workers_s=...) gives another time.
-PATIENCE_S = 300.0
+# Default number of seconds to wait for workers; FaultPolicy(wait_for_workers_s=...) overrides it.
+WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
-# Results that one task adds up. A worker holds this many at a time.
-_ADDED = 8
-# Prefix of the tasks that show the cluster that a job is running.
-PRESENCE = "dml-under-way-"
-# No worker has this Dask resource, so no worker runs a task that needs it.
-_NOWHERE = "dml-nowhere"
-# The advice on memory_limit leaves half of a worker's memory free, well below Dask's pause at 80 %.
-_COMFORTABLE_SHARE = 0.5
+# Number of results that one task of a tree reduction sums. A worker holds this many at a time.
+_REDUCTION_FAN_IN = 8
+# Key prefix of the keep-alive tasks, which signal to the cluster that a job is running.
+KEEPALIVE_PREFIX = "dml-under-way-"
+# No worker provides this Dask resource, so a task that requires it stays pending forever.
+_UNAVAILABLE_RESOURCE = "dml-nowhere"
+# The suggested memory_limit leaves half of the memory free, well below Dask's 80 % pause threshold.
+_TARGET_MEMORY_FRACTION = 0.5
 
-# Functions up to this size are sent with each task.
+# A function whose pickle is at most this size is embedded in every task.
 _SMALL_BYTES = 2**16
 
 ASYNCHRONOUS = (
-    "this call needs a synchronous client: it waits for a cluster, and the event loop of an "
-    "asynchronous one would stand still. Make the call in a thread, such as "
+    "this call needs a synchronous client: it waits for a cluster, which would block the event "
+    "loop of an asynchronous one. Make the call in a thread, such as "
     "await asyncio.to_thread(model.fit, X, y), or use Client(..., asynchronous=False)"
 )
 
 
 def sent_once_if_large(function: Callable[..., Any]) -> Any:
-    """Return a function for tasks, as a task of its own if it holds a large model.
+    """Wrap a function in its own task if it holds a large model, so that it is sent only once.
 
-    Dask can fuse tasks with those that read their rows only if they do not share another task.
+    Small functions are returned unchanged, because Dask cannot fuse tasks that share a dependency
+    with the tasks that read their input.
     """
     if len(cloudpickle.dumps(function)) <= _SMALL_BYTES:
         return function
@@ -65,7 +66,7 @@ def sent_once_if_large(function: Callable[..., Any]) -> Any:
 
 
 class Shortage(NamedTuple):
-    """A reason why no worker can take a task, and advice; its kind is in `fault_events.KINDS`."""
+    """Why no worker can accept a task, and what to do. ``kind`` is one of `fault_events.KINDS`."""
 
     kind: str
     reason: str
@@ -78,42 +79,42 @@ def require_synchronous(client: Any) -> None:
         raise ClusterError(ASYNCHRONOUS)
 
 
-def submit_presence(client: Any) -> Any:
-    """Submit a task that no worker can run, so that the cluster knows of a running job.
+def submit_keepalive(client: Any) -> Any:
+    """Submit a keep-alive task that no worker can run, to signal that a job is running.
 
-    A cluster with a waiting task is not idle, and an adaptive cluster starts its first worker for
-    it. The task ends when its future is released or its client is gone.
+    A cluster with a pending task does not count as idle, and an adaptive cluster starts its first
+    worker for it. The task disappears when its future is released or its client disconnects.
     """
     require_synchronous(client)
-    key = (f"{PRESENCE}{uuid.uuid4().hex[:12]}", 0)
-    submit = partial(client.submit, int, key=key, resources={_NOWHERE: 1}, pure=False)
-    return Context().run(submit)  # without the caller's dask.annotate
+    key = (f"{KEEPALIVE_PREFIX}{uuid.uuid4().hex[:12]}", 0)
+    submit = partial(client.submit, int, key=key, resources={_UNAVAILABLE_RESOURCE: 1}, pure=False)
+    return Context().run(submit)  # An empty context ignores the caller's dask.annotate.
 
 
-def find_shortage(
+def detect_shortage(
     workers: Mapping[str, Mapping[str, Any]], scheduler: str, data_bytes: float = 0.0
 ) -> Shortage | None:
-    """Say why no worker can take a task; None if one can.
+    """Return the reason why no worker can accept a task, or None if at least one can.
 
-    ``workers`` are the facts from `fetch_workers`, ``scheduler`` is an address for the message, and
-    ``data_bytes`` the size of the data that the workers have to hold together.
+    ``workers`` is the result of `fetch_workers`, ``scheduler`` is the address to show in the
+    message, and ``data_bytes`` is the total size of the data that the workers must hold.
     """
     if not workers:
         advice = "start some (cluster.scale(2))"
         return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
     for worker in workers.values():
-        # The end of a running task may free the memory of a paused worker.
+        # A paused worker may resume when a running task finishes and frees its memory.
         running = worker.get("metrics", {}).get("task_counts", {}).get("executing", 0)
         if running or worker.get("status") != "paused":
             return None
     limits = [int(worker["memory_limit"] or 0) for worker in workers.values()]
     used = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]
-    share = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
-    needed = (max(used) + data_bytes / len(workers)) / _COMFORTABLE_SHARE
+    pause_fraction = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
+    needed = (max(used) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
     return Shortage(
         "workers-paused",
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "
-        f"take more than {share:.0%} of their memory limit: {_megabytes(max(used))} of "
+        f"take more than {pause_fraction:.0%} of their memory limit: {_megabytes(max(used))} of "
         f"{_megabytes(min(limits))}",
         f"start workers with memory_limit={_megabytes(needed)!r} or more each, or free memory",
     )
@@ -124,42 +125,42 @@ def _megabytes(nbytes: float) -> str:
 
 
 def wait_for_workers(
-    client: Any, find: Callable[[], Shortage | None], limit_s: float = PATIENCE_S
+    client: Any, detect: Callable[[], Shortage | None], limit_s: float = WORKER_WAIT_S
 ) -> None:
-    """Wait until ``find`` returns no shortage of workers, and log the reason for waiting.
+    """Poll ``detect`` until it reports no shortage of workers, and log the reason for waiting.
 
-    NoWorkersError says that there is still a shortage after ``limit_s`` seconds.
+    Raises NoWorkersError if the shortage persists after ``limit_s`` seconds.
     """
-    missing = find()
-    if missing is None:
+    shortage = detect()
+    if shortage is None:
         return
     end_s, logged = time.monotonic() + limit_s, ""
-    presence = submit_presence(client)
+    keepalive = submit_keepalive(client)
     try:
-        while missing is not None:
-            if missing.kind != logged:
-                logged = missing.kind
+        while shortage is not None:
+            if shortage.kind != logged:
+                logged = shortage.kind
                 logger.warning(
-                    "%s. Waiting for at most %g s: %s", missing.reason, limit_s, missing.advice
+                    "%s. Waiting for at most %g s: %s", shortage.reason, limit_s, shortage.advice
                 )
             if time.monotonic() > end_s:
                 raise NoWorkersError(
-                    f"{missing.reason}, and it has been so for {limit_s:g} s "
-                    f"(FaultPolicy(wait_for_workers_s=...)): {missing.advice}"
+                    f"{shortage.reason}, and it has been so for {limit_s:g} s "
+                    f"(FaultPolicy(wait_for_workers_s=...)): {shortage.advice}"
                 )
             time.sleep(_POLL_S)
-            missing = find()
+            shortage = detect()
     finally:
-        presence.release()
-    logger.warning("Workers are there: going on")
+        keepalive.release()
+    logger.warning("Workers are available: continuing")
 
 
 C = TypeVar("C")
 
 _PACKAGE = __name__.partition(".")[0].encode()
-# Each thread of a worker imports these modules first, in this order. If two threads import modules
-# of a package in different orders, they wait for each other, and to end this deadlock Python gives
-# one of them a module that is not complete.
+# Every thread of a worker imports these modules first, in this order. Two threads that import the
+# modules of a package in different orders can deadlock, which Python resolves by handing one of
+# them a partially initialised module.
 FIRST_IMPORTED = (
     "dask_dml",
     "dask_dml._base.runtime",
@@ -171,7 +172,7 @@ FIRST_IMPORTED = (
 
 
 class _Call:
-    """A call that is made when this object is unpickled, and whose result takes its place."""
+    """An object that unpickles to the result of calling ``function(*arguments)``."""
 
     def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
         self._call = function, arguments
@@ -181,13 +182,13 @@ class _Call:
 
 
 def packed_function(function: Callable[..., Any]) -> bytes:
-    """Pickle a function of this package so that a worker may import the package meanwhile."""
+    """Pickle one of our functions so that it can be unpickled safely during concurrent imports."""
     modules = [_Call(import_module, name) for name in FIRST_IMPORTED]
     return pickle.dumps(_Call(operator.getitem, [*modules, function], -1))
 
 
 def run_packed(packed: bytes, values: Sequence[Any]) -> Any:
-    """Run a packed task on a worker, with the values of its dependencies."""
+    """Unpickle a packed task on a worker, and run it with the values of its dependencies."""
     task, names = cloudpickle.loads(packed)
     return task(dict(zip(names, values, strict=True)))
 
@@ -196,16 +197,16 @@ _RUN_PACKED = packed_function(run_packed)
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:
-    """Return dask collections with the same keys, where tasks that use this package are packed.
+    """Return equivalent dask collections in which every task that uses this package is packed.
 
-    A scheduler unpickles the graphs that it receives, and so needs every package named in them. A
-    packed task is a string of bytes that only the worker unpickles.
+    The scheduler unpickles the graphs it receives, so it normally needs every package they refer
+    to. A packed task is an opaque byte string that only the worker unpickles. Keys are unchanged.
     """
     lazy: Sequence[Any] = collections
     graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
     tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
     keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
-    # An optimised graph leaves out the keys of persisted data, which the scheduler knows.
+    # An optimised graph omits the keys of persisted data, since the scheduler already has them.
     needed, _ = cull(tasks, [key for key in keys if key in tasks])
     packed = {key: _pack_task(key, task) for key, task in needed.items()}
     rebuilt = []
@@ -232,7 +233,7 @@ THIS_PROCESS = "this process"
 
 @dataclass(frozen=True)
 class Worker:
-    """A process that computes: a worker by its address, or "this process".
+    """A process that runs tasks. ``name`` is a Dask worker's address, or "this process".
 
     ``memory_bytes`` is the worker's memory limit, or the free memory of this process.
     """
@@ -243,37 +244,37 @@ class Worker:
 
 
 def cluster_client() -> Any | None:
-    """Return the client on which `dask.compute` would run now; None if it would run here.
+    """Return the client that `dask.compute` would use now, or None if it would run locally.
 
-    Unlike `dask_dml._distributed.client.current_client`, this follows
-    ``dask.config.set(scheduler=...)``, and in a task it returns the worker's own client.
-    ClusterError refuses an asynchronous client in its event loop.
+    Unlike `dask_dml._distributed.client.current_client`, this respects
+    ``dask.config.set(scheduler=...)``, and inside a task it returns the worker's own client. Raises
+    ClusterError if it is called from the event loop of an asynchronous client.
     """
     try:
         scheduler = get_scheduler()
     except RuntimeError as error:
-        # Dask refuses an asynchronous client in its event loop, and does not say what to do.
+        # Dask rejects an asynchronous client in its event loop, but its error suggests no fix.
         raise ClusterError(ASYNCHRONOUS) from error
-    # The scheduler of a client is a method of it.
+    # For a distributed client, `get_scheduler` returns a bound method of that client.
     client: Any = getattr(scheduler, "__self__", None)
     return client if hasattr(client, "scheduler_info") else None
 
 
 def fetch_workers(client: Any) -> dict[str, dict[str, Any]]:
-    """Ask the scheduler what it knows of each worker, by address."""
-    # `client.scheduler_info` is not safe here: the client refreshes it in the background, without
-    # the workers, possibly between our question and its answer.
+    """Fetch the scheduler's information about each worker, keyed by address."""
+    # `client.scheduler_info` has a race: a background refresh, which omits the workers, can
+    # overwrite the result before we read it.
     identity = client.sync(client.scheduler.identity, n_workers=-1)
-    found: dict[str, dict[str, Any]] = identity["workers"]
-    return found
+    workers: dict[str, dict[str, Any]] = identity["workers"]
+    return workers
 
 
 def make_interrupt_guard() -> Callable[[Any], None]:
     """Return a function that makes a worker ignore Ctrl-C.
 
-    Ctrl-C reaches all processes of a terminal or notebook. It should end the job and not the
-    workers, which their nannies end with the cluster. The function is defined inside this one, so
-    that it is pickled with its code and workers need not have this package.
+    Ctrl-C reaches every process of a terminal or notebook, but it should stop only the job. Nannies
+    shut the workers down together with the cluster. The function is nested so that it is pickled by
+    value and also runs on workers that do not have this package.
     """
 
     def ignore_interrupts(dask_worker: Any) -> None:
@@ -289,28 +290,28 @@ def make_interrupt_guard() -> Callable[[Any], None]:
 
 @contextmanager
 def using_cluster() -> Iterator[Any | None]:
-    """Wait for the workers on which Dask computes now, and keep the cluster awake for a job.
+    """Wait until the current cluster has workers, and keep it from idling while a job runs.
 
-    Yields the client, or None if Dask computes in this process. NoWorkersError says that no worker
-    could take a task for five minutes.
+    Yields the client, or None if Dask computes in this process. Raises NoWorkersError if no worker
+    could accept a task within five minutes.
     """
     client = cluster_client()
     if client is None:
         yield None
         return
-    presence = submit_presence(client)
+    keepalive = submit_keepalive(client)
     try:
         address = client.scheduler.address
-        wait_for_workers(client, lambda: find_shortage(fetch_workers(client), address))
-        # Started without waiting for its end, since a worker may hang.
+        wait_for_workers(client, lambda: detect_shortage(fetch_workers(client), address))
+        # We do not wait for this call to finish, because a worker may hang.
         client.loop.add_callback(client.run, make_interrupt_guard(), on_error="ignore")
         yield client
     finally:
-        presence.release()
+        keepalive.release()
 
 
 def current_workers() -> list[Worker]:
-    """Return the workers of the current client in order of address, or this process."""
+    """Return the current client's workers sorted by address, or this process if there is none."""
     free_bytes = free_memory_bytes()
     client = cluster_client()
     if client is None:
@@ -322,15 +323,15 @@ def current_workers() -> list[Worker]:
 
 
 def is_cluster(workers: Sequence[Worker]) -> bool:
-    """Whether the workers are other processes than this one."""
+    """Whether ``workers`` describes a cluster rather than just this process."""
     return [worker.name for worker in workers] != [THIS_PROCESS]
 
 
 def run(tasks: list[Any], is_local: bool) -> list[Any]:
-    """Compute delayed tasks; after an error none is still running.
+    """Compute delayed tasks, and make sure that none is left running after an error.
 
-    If the data ``is_local``, threads of this process run the tasks. Otherwise they run on the
-    current cluster, or on threads if there is none.
+    With ``is_local``, the tasks run on threads of this process. Otherwise they run on the current
+    cluster, or on threads if there is no cluster.
     """
     if not is_local:
         with using_cluster() as client:
@@ -344,9 +345,9 @@ def run(tasks: list[Any], is_local: bool) -> list[Any]:
 
 
 def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
-    """Compute delayed tasks, and return the sum of their results, which are added in order."""
+    """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
     merge = delayed(reduce, pure=False)
     while len(parts) > 1:
-        starts = range(0, len(parts), _ADDED)
-        parts = [merge(operator.add, parts[at : at + _ADDED]) for at in starts]
+        starts = range(0, len(parts), _REDUCTION_FAN_IN)
+        parts = [merge(operator.add, parts[at : at + _REDUCTION_FAN_IN]) for at in starts]
     return run([*parts], is_local)[0]

@@ -1,8 +1,9 @@
-"""Converts rows of any container: features, with the targets, weights and ids that belong to them.
+"""Convert features, targets, weights and ids from any supported container.
 
-`inputs.open_rows` and the functions that write datasets use it. Lazy input becomes dask
-arrays. The columns of one dask DataFrame come from one computation of each partition, since some
-sources, such as a sample or a query without an order, return different rows each time.
+This module serves `inputs.open_rows` and the functions that write datasets. Lazy inputs become dask
+arrays. All columns taken from one dask DataFrame share a single computation of each partition,
+because some sources, such as a random sample or an unordered SQL query, return different rows every
+time.
 """
 
 from __future__ import annotations
@@ -40,24 +41,24 @@ from dask_dml._data.dtypes import (
     object_block,
     plain_values,
 )
-from dask_dml._matrix.categorical import CodedMatrix, without_matrix
+from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
 from dask_dml._matrix.operations import empty_csr, is_csr, stack_rows
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
-# Bytes of a text in a frame, with its share of the frame's other memory.
+# Estimated bytes per string in a DataFrame, including overhead.
 _TEXT_BYTES = 50
-# Smaller chunks of a store are read together: each task takes about a millisecond.
+# Store chunks smaller than this are read in groups, because each task costs about a millisecond.
 _PIECE_BYTES = 2_000_000
 
 
 def unwrap_array(values: Any, argument: str) -> Any:
-    """Reduce the many kinds of input to the few that the other functions here take.
+    """Normalise the many supported input types to the few that the rest of this module accepts.
 
-    The array inside an xarray array takes its place. Arrays of Zarr, HDF5 and other chunked stores
-    become dask arrays of whole chunks, masked values become missing ones, and data of polars and
-    PyArrow becomes pandas data. Everything else is returned as it is. DataError says how to convert
-    values that the user has to convert first.
+    An xarray DataArray is replaced by its underlying array. Zarr, HDF5 and other chunked arrays
+    become dask arrays aligned with their chunks, masked values become missing values, and polars
+    and PyArrow data becomes pandas data. Everything else is returned unchanged. For inputs that the
+    user must convert first, a DataError explains how.
     """
     module = type(values).__module__.partition(".")[0]
     if module == "xarray":
@@ -68,7 +69,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
             )
         if values.chunks is None and not values._in_memory:  # `data` would read the whole file
             chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
-            return in_pieces(values.copy(deep=False), chunks)  # xarray keeps what is read whole
+            return as_chunked_array(values.copy(deep=False), chunks)  # xarray caches a full read.
         return unwrap_array(values.data, argument)
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
@@ -76,14 +77,14 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return _fill_masked(values)
     if isinstance(values, da.Array) and isinstance(values._meta, np.ma.MaskedArray):
         dtype = _fill_masked(np.ma.masked_all(1, values.dtype)).dtype
-        form: Any = _fill_masked
+        fill: Any = _fill_masked
         meta = np.empty((0,) * values.ndim, dtype)
-        return da.map_blocks(form, values, dtype=dtype, meta=meta)
+        return da.map_blocks(fill, values, dtype=dtype, meta=meta)
     if is_dask_frame(values):
         name, rows = vars(values).get("_transformed", ("", None))
-        return rows if name == values._name else values  # it may have been changed in place
+        return rows if name == values._name else values  # In-place changes alter the name.
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
-        # It was changed in place, so its encoding no longer describes it.
+        # The array was modified in place, so its encoding no longer describes it.
         return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
     if isinstance(values, np.ndarray | da.Array):
         return values
@@ -93,14 +94,14 @@ def unwrap_array(values: Any, argument: str) -> Any:
             "for example with dask.array.from_delayed or bag.to_dataframe()"
         )
     if all(hasattr(values, name) for name in ("chunks", "shape", "dtype", "__getitem__")):
-        return in_pieces(values, values.chunks)
+        return as_chunked_array(values, values.chunks)
     return as_pandas(values)
 
 
-def in_pieces(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
-    """Return an array in a file or store as a dask array, with whole ``chunks`` of the store.
+def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
+    """Wrap an on-disk array as a dask array whose chunks align with the store's ``chunks``.
 
-    Rows are whole unless a row of chunks is larger than a block should be.
+    The columns are split only if one row of store chunks exceeds the target block size.
     """
     shape: tuple[int, ...] = values.shape
     n_rows, *across = chunks or (1, *shape[1:])
@@ -111,15 +112,15 @@ def in_pieces(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
     n_rows *= max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
     rows, chunks = Sliced(values, values.dtype), (min(n_rows, shape[0]), *across)
     pieces = da.from_array(rows, chunks=chunks, name=False)
-    # Dask hands on an array of a single chunk as it is.
-    found: da.Array = pieces.map_blocks(
+    # Dask passes a single-chunk array through without slicing, so we convert chunks explicitly.
+    array: da.Array = pieces.map_blocks(
         np.asarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
     )
-    return found
+    return array
 
 
 class Sliced:
-    """Rows of which dask takes slices. It would copy or read all of them to name them by values."""
+    """A sliceable wrapper whose random token stops Dask from copying or reading data to hash it."""
 
     def __init__(self, values: Any, dtype: Any) -> None:
         self.values, self.name = getattr(values, "iloc", values), uuid.uuid4().hex
@@ -136,7 +137,7 @@ class Sliced:
 
 
 def _fill_masked(values: Any) -> NDArray[Any]:
-    """Replace masked values by NaN, or by None among text."""
+    """Replace masked values with NaN, or with None in non-numeric arrays."""
     plain: NDArray[Any] = np.ma.getdata(values)
     if np.ma.is_masked(values):
         is_number = plain.dtype.kind in "biuf"
@@ -151,7 +152,7 @@ def ravel_column(values: da.Array, argument: str) -> da.Array:
         return values
     if values.ndim != 2 or values.shape[1] != 1:
         raise DataError(f"{argument} should be a 1d array, got an array of shape {values.shape}")
-    # Imported late, since workers import this module.
+    # The import is deferred because workers import this module.
     from sklearn.exceptions import DataConversionWarning
 
     warnings.warn(
@@ -170,19 +171,20 @@ def is_dask_frame(values: Any) -> bool:
     return frames is not None and isinstance(values, frames.DataFrame | frames.Series)
 
 
-def settle_frames(*frames: Any) -> list[Any]:
-    """Fix the partitions of dask frames; see `dask_dml._data.partitions`.
+def freeze_frames(*frames: Any) -> list[Any]:
+    """Freeze the partitioning of dask frames; see `dask_dml._data.partitions`.
 
-    Call this before numbering or counting partitions. Results that users attach to their frame are
-    built on the unsettled frame instead, since Dask has to see that both are aligned.
+    Call this before indexing or counting partitions. Results that users may assign to their own
+    frame must be built on the unfrozen frame instead, so that Dask can see that the two are
+    aligned.
     """
-    from dask_dml._data.partitions import settle
+    from dask_dml._data.partitions import freeze_partitions
 
-    return settle(*frames)
+    return freeze_partitions(*frames)
 
 
 def warn_of_order(*given: Any) -> None:
-    """Warn if values in memory are paired by position with a frame whose order is arbitrary."""
+    """Warn if in-memory values are paired by position with a frame whose row order is arbitrary."""
     frames = [
         v.encoding.frame if isinstance(v, EncodedRows) else v for v in given if has_partitions(v)
     ]
@@ -201,44 +203,43 @@ def warn_of_order(*given: Any) -> None:
 
 
 def delayed_partitions(frame: Any) -> list[Delayed]:
-    """Return the settled partitions of a dask frame."""
-    partitions: list[Delayed] = settle_frames(frame)[0].to_delayed()
+    """Freeze a dask frame and return its partitions as Delayed objects."""
+    partitions: list[Delayed] = freeze_frames(frame)[0].to_delayed()
     return partitions
 
 
 def count_rows(frame: Any) -> tuple[int, ...]:
-    """Compute the number of rows in each settled partition of a dask frame."""
+    """Compute the number of rows in each partition of a dask frame, after freezing it."""
     count = delayed(len, pure=False)
     return tuple(run([count(part) for part in delayed_partitions(frame)], is_local=False))
 
 
 def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
-    """Apply a function to the partitions of a dask DataFrame, and remember how many rows they have.
+    """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
 
-    By default, these ``lengths`` are those that the frame remembers. `lazy_arrays` reads them.
+    ``lengths`` defaults to the lengths recorded on the input frame. `lazy_arrays` reads them later.
     """
-    made = frame.map_partitions(function, meta=function(frame._meta))
-    made._lengths = made._name, lengths or _known_partitions(frame)
-    return made
+    mapped = frame.map_partitions(function, meta=function(frame._meta))
+    mapped._lengths = mapped._name, lengths or _known_partitions(frame)
+    return mapped
 
 
 def _known_partitions(frame: Any) -> tuple[int, ...] | None:
     name, lengths = vars(frame).get("_lengths", ("", None))
-    return lengths if name == frame._name else None  # it may have been changed in place
+    return lengths if name == frame._name else None  # In-place changes alter the name.
 
 
 def is_frame(values: Any) -> bool:
     """Whether values are a pandas DataFrame."""
-    # Without pandas in sys.modules there can be no DataFrame, and importing it takes time.
+    # No DataFrame can exist unless pandas has been imported, so we can skip the slow import.
     pandas = sys.modules.get("pandas")
     return pandas is not None and isinstance(values, pandas.DataFrame)
 
 
 def column_names(X: Any) -> list[str] | None:
-    """Return the column names by scikit-learn's rules: None if there are none or they are numbers.
+    """Return the column names following scikit-learn's rules, or None if absent or not strings.
 
-    Raises TypeError if only some names are strings, and DataError if two columns have the same
-    name.
+    Raises TypeError if only some names are strings, and DataError if a name is duplicated.
     """
     columns = getattr(X, "columns", None)
     if columns is None:
@@ -253,9 +254,9 @@ def column_names(X: Any) -> list[str] | None:
 
 
 def read_local_features(X: Any) -> Any:
-    """Convert features in this process for scikit-learn's checks.
+    """Prepare in-memory features for scikit-learn's input validation.
 
-    Frames become floats, with NaN for missing values.
+    DataFrames are converted to floats, with NaN for missing values.
     """
     if is_frame(X):
         dtypes = list(X.dtypes)
@@ -265,7 +266,7 @@ def read_local_features(X: Any) -> Any:
     if isinstance(X, np.ndarray) and X.ndim == 2 and X.dtype.kind in "OSU":
         import pandas as pd
 
-        # scikit-learn would accept text that looks like numbers. It refuses mixed objects itself.
+        # scikit-learn would accept numeric-looking strings, but it rejects mixed objects itself.
         if pd.api.types.infer_dtype(X.ravel(), skipna=True) != "mixed":
             return object_block(X)
     return X
@@ -273,25 +274,28 @@ def read_local_features(X: Any) -> Any:
 
 @dataclass(frozen=True, eq=False)
 class FrameEncoding:
-    """A function that makes blocks of the partitions of a dask DataFrame.
+    """A dask DataFrame together with the function that converts its partitions to blocks.
 
-    The features have the names ``columns``. An encoded row takes ``row_nbytes``, which may be less
-    than its shape says. ``lengths`` are the rows of the partitions, if they are known.
-    ``stand_in`` is what a later transformer can learn from without reading the frame again; see
-    `dask_dml._data.columns.stand_ins`. ``dataset`` is the dataset of these rows, if there is one.
-    ``has_codes`` says whether the blocks are `CategoricalBlock`.
-    ``meta`` is a block without rows, if blocks are not dense matrices. A large ``form`` should be
-    Delayed, so that it is sent once, and not with each partition. ``is_of_frame`` is False if the
-    user gave an array or files, from which ``frame`` was built.
+    - ``converter``: that function. If it is large, pass it as a Delayed so that it is sent once
+      rather than with every partition.
+    - ``columns``: the names of the resulting features.
+    - ``row_nbytes``: the size of an encoded row, which can be less than its shape suggests.
+    - ``lengths``: the number of rows in each partition, if known.
+    - ``surrogate``: a summary or surrogate sample on which a later transformer can be fitted
+      without reading the frame again; see `dask_dml._data.columns.stand_ins`.
+    - ``dataset``: the dataset that these rows come from, if any.
+    - ``has_codes``: whether the blocks are `CategoricalBlock` objects.
+    - ``meta``: an empty block, if the blocks are not dense matrices.
+    - ``is_of_frame``: False if ``frame`` was built from an array or files that the user passed.
     """
 
     frame: Any
-    form: Callable[[Any], Any] | Delayed
+    converter: Callable[[Any], Any] | Delayed
     columns: Any
     dtype: Any
     row_nbytes: float
     lengths: tuple[int, ...] | None = None
-    stand_in: Any = None
+    surrogate: Any = None
     dataset: Any = None
     has_codes: bool = False
     meta: Any = None
@@ -299,12 +303,12 @@ class FrameEncoding:
 
     @property
     def is_raw(self) -> bool:
-        """Whether nothing transforms the partitions yet."""
-        return self.form is unchanged
+        """Whether the partitions are still untransformed."""
+        return self.converter is unchanged
 
     @property
     def source(self) -> Any:
-        """A DataFrame without rows, whose columns have the types of the result."""
+        """An empty DataFrame with the columns and dtypes of the result."""
         if self.is_raw:
             return self.frame._meta
         import pandas as pd
@@ -313,19 +317,19 @@ class FrameEncoding:
 
     @property
     def raw_row_nbytes(self) -> int:
-        """Estimate the bytes of a row of the frame."""
+        """Estimated size in bytes of one row of the frame before encoding."""
         dtypes = self.frame._meta.dtypes
         return sum(_TEXT_BYTES if dtype.kind in "OUT" else dtype.itemsize for dtype in dtypes)
 
 
 def unchanged(part: Any) -> Any:
-    """Return the argument, such as a partition, as it is."""
+    """Return the argument unchanged; this is the identity converter for partitions."""
     return part
 
 
 @concatenate_lookup.register(CodedMatrix)
 def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
-    """Join sparse blocks for Dask. Rows keep their codes, which selected rows need for models."""
+    """Concatenate sparse blocks for Dask. Stacked rows keep the category codes that models need."""
     blocks = [vars(X).get("block") for X in matrices]
     if axis == 0 and None not in blocks:
         return CodedMatrix(stack_rows(blocks))
@@ -333,18 +337,18 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
 
 
 class LazyRows(da.Array):
-    """Lazy results for rows, such as predictions, whose length is computed when it is needed.
+    """A dask array of per-row results, such as predictions, whose length is computed on demand.
 
     Dask does not know how many rows a frame has. `len` of a dask frame computes the number, but
-    `len` of a dask array fails, and scikit-learn's metrics call it. Operators such as ``y - found``
-    fail too if Dask knows the length of y. Here they work, and compute nothing if y has as many
-    chunks.
+    `len` of a dask array of unknown length fails, and scikit-learn's metrics call it. Operators
+    such as ``y - predictions`` also fail if Dask knows the length of y. Both work with this class,
+    and operators compute nothing if y has the same number of chunks.
     """
 
     __slots__ = ()
 
     def __len__(self) -> int:
-        """Number of rows; computes them if it is not known."""
+        """Return the number of rows, computing the array if that number is unknown."""
         if np.isnan(self.shape[0]):
             self.compute_chunk_sizes()
         return int(self.shape[0])
@@ -354,8 +358,8 @@ class LazyRows(da.Array):
 
 
 def _with_lengths(operands: Sequence[Any]) -> list[Any]:
-    """Give lazy rows of unknown length the length of another operand, which has the same rows."""
-    made = []
+    """Infer the unknown chunk sizes of `LazyRows` operands from another operand's chunks."""
+    resolved = []
     for rows in operands:
         if isinstance(rows, LazyRows) and known_lengths(rows) is None:
             arrays = (other for other in operands if isinstance(other, da.Array | np.ndarray))
@@ -366,11 +370,11 @@ def _with_lengths(operands: Sequence[Any]) -> list[Any]:
                 rows = da.Array(rows.dask, rows.name, chunks, meta=rows._meta)
             elif lengths is not None:
                 rows.compute_chunk_sizes()
-        made.append(rows)
-    return made
+        resolved.append(rows)
+    return resolved
 
 
-def _between_rows(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     @wraps(operator)
     def apply(self: LazyRows, other: Any) -> Any:
         return operator(*_with_lengths([self, other]))
@@ -378,20 +382,20 @@ def _between_rows(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], A
     return apply
 
 
-# Python asks a subclass first, also for `y - found`, but only if it has operators of its own.
+# For `y - predictions`, Python tries the subclass first, but only if it overrides the operator.
 for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor"):
     for _operator in (f"__{_name}__", f"__r{_name}__"):
-        setattr(LazyRows, _operator, _between_rows(getattr(da.Array, _operator)))
+        setattr(LazyRows, _operator, _with_inferred_lengths(getattr(da.Array, _operator)))
 for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
-    setattr(LazyRows, f"__{_name}__", _between_rows(getattr(da.Array, f"__{_name}__")))
+    setattr(LazyRows, f"__{_name}__", _with_inferred_lengths(getattr(da.Array, f"__{_name}__")))
 
 
 class EncodedRows(LazyRows):
-    """The blocks of a `FrameEncoding`, as a dask array whose columns have names.
+    """The blocks of a `FrameEncoding`, as a dask array with named columns.
 
-    `lazy_arrays` returns to the frame, so that a target from the same frame is computed together
-    with these blocks. Persisted blocks are taken as they are. Other libraries see codes of
-    categories as sparse indicator columns.
+    `lazy_arrays` goes back to the underlying frame, so that a target from the same frame is
+    computed together with these blocks. Persisted blocks are used as they are. Other libraries see
+    category codes as a sparse one-hot encoding.
     """
 
     encoding: FrameEncoding
@@ -417,15 +421,15 @@ class EncodedRows(LazyRows):
 
     @property
     def dataset(self) -> Any:
-        """The dataset of these rows, if there is one."""
+        """The dataset that these rows come from, if any."""
         return self.encoding.dataset
 
     def __array__(self, dtype: Any = None, copy: bool | None = None, **options: Any) -> Any:
-        found: Any = self.compute()
-        return np.asarray(found.toarray() if is_csr(found) else found, dtype)
+        values: Any = self.compute()
+        return np.asarray(values.toarray() if is_csr(values) else values, dtype)
 
     def with_lengths(self) -> EncodedRows:
-        """Count the rows of each partition if needed, which takes less time than to encode them."""
+        """Return the rows with known chunk sizes. Counting rows is cheaper than encoding them."""
         encoding = self.encoding
         if self.is_persisted or encoding.lengths is not None:
             return self
@@ -447,16 +451,16 @@ class EncodedRows(LazyRows):
         frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         if self.typed_frame is None:
-            made = frame.map_partitions(as_frame, self.encoding.form, columns, meta=meta)
+            result = frame.map_partitions(as_frame, self.encoding.converter, columns, meta=meta)
         else:
-            made = self.typed_frame.copy()
-            made.columns = columns
+            result = self.typed_frame.copy()
+            result.columns = columns
         if self.ndim == 2:
-            made._transformed = made._name, self  # `unwrap_array` takes these rows out again
-        return made
+            result._transformed = result._name, self  # `unwrap_array` recovers this array from it.
+        return result
 
     def __dask_postpersist__(self) -> Any:
-        """Return a function that puts persisted blocks into an object like this one."""
+        """Return a function that rebuilds an `EncodedRows` from the persisted blocks."""
         rebuild, arguments = super().__dask_postpersist__()
 
         def restore(graph: Any, *others: Any, **options: Any) -> EncodedRows:
@@ -469,55 +473,58 @@ class EncodedRows(LazyRows):
         return restore, arguments
 
 
-def as_frame(part: Any, form: Callable[[Any], Any], columns: Any) -> Any:
-    """Transform a partition to a DataFrame with the same index."""
+def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
+    """Convert a partition, and wrap the result in a DataFrame with the partition's index."""
     import pandas as pd
 
-    rows = form(part)
+    rows = converter(part)
     rows = rows.toarray() if hasattr(rows, "toarray") else np.asarray(rows)
     return pd.DataFrame(rows, part.index, columns)
 
 
 def as_predictions(rows: Any) -> Any:
-    """Return predictions of shape (n,) for a dask frame as an aligned Series, others unchanged."""
+    """Turn 1-D predictions for a dask frame into an aligned Series; return others unchanged."""
     if not (is_of_frame(rows) and rows.ndim == 1):
         return rows
     from dask_dml._data.predictions import PredictedSeries
 
     frame, dtype = rows.encoding.frame, "str" if rows.dtype.kind == "U" else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
-    series = frame.map_partitions(_as_series, rows.encoding.form, dtype, meta=meta, token="predict")
+    series = frame.map_partitions(
+        _as_series, rows.encoding.converter, dtype, meta=meta, token="predict"
+    )
     return PredictedSeries(series, rows)
 
 
-def _as_series(part: Any, form: Callable[[Any], Any], dtype: Any) -> Any:
+def _as_series(part: Any, converter: Callable[[Any], Any], dtype: Any) -> Any:
     import pandas as pd
 
-    return pd.Series(form(part), part.index, dtype)
+    return pd.Series(converter(part), part.index, dtype)
 
 
 def map_rows(
     function: Callable[[Any], Any], X: Any, dtype: Any, width: int | tuple[int, ...] = 0
 ) -> Any:
-    """Apply a function to blocks of whole rows: lazily to a dask array, at once to a single block.
+    """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
 
-    The function returns an array of a type, with shape (n,), or (n, width) if there is a width,
-    which may be several numbers. If it holds a large model, it is sent to each worker once.
+    The function must return an array of type ``dtype`` with shape (n,), or (n, width) if ``width``
+    is given; a tuple adds several axes. A function that holds a large model is sent to each worker
+    once.
     """
     if not isinstance(X, da.Array):
         return function(X)
     widths = width if isinstance(width, tuple) else (width,) * (width > 0)
     axes = dict(zip("klm", widths, strict=False))
     mapped: da.Array = da.blockwise(
-        _apply_to_only,
+        _apply_to_single_block,
         "".join(["i", *axes]),
         sent_once_if_large(function),
         None,
         X,
         "ij",
         new_axes=axes,
-        concatenate=False,  # which would turn a block of categorical codes into a dense one
-        token=funcname(function).strip("_"),  # which the dashboard shows
+        concatenate=False,  # Concatenating would densify a block of category codes.
+        token=funcname(function).strip("_"),  # The dashboard shows this name.
         dtype=dtype,
         meta=np.empty((0,) * (1 + len(axes)), dtype=dtype),
     )
@@ -525,25 +532,25 @@ def map_rows(
 
 
 def has_partitions(X: Any) -> bool:
-    """Whether rows are those of a dask DataFrame, perhaps transformed."""
+    """Whether X is a dask frame, or is computed lazily from the partitions of one."""
     return is_dask_frame(X) or (isinstance(X, EncodedRows) and not X.is_persisted)
 
 
 def is_of_frame(X: Any) -> bool:
-    """Whether X is a dask frame that the user gave, or the result of transforming one."""
+    """Whether X is a dask frame that the user passed, or the result of transforming one."""
     return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
 
 
 def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) -> EncodedRows:
-    """Apply a function to rows as `map_rows` does, so that the result can become a frame again.
+    """Like `map_rows`, but the result can be converted back to an aligned frame.
 
-    `has_partitions` says for which rows this works. The result has the names ``columns``, or the
-    shape (n,) if they are None.
+    X must satisfy `has_partitions`. ``columns`` names the columns of the result; if it is None, the
+    result has shape (n,).
     """
     parts = _partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     encoding = FrameEncoding(
         frame=parts.frame,
-        form=compose_forms(parts.form, sent_once_if_large(function)),
+        converter=compose_converters(parts.converter, sent_once_if_large(function)),
         columns=[0] if columns is None else columns,
         dtype=np.dtype(dtype),
         row_nbytes=np.dtype(dtype).itemsize * (1 if columns is None else len(columns)),
@@ -555,56 +562,62 @@ def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) 
     return EncodedRows.of_frame(encoding)
 
 
-def compose_forms(first: Any, second: Any) -> Any:
-    """Return a function that applies two in turn; it is Delayed if one of them is."""
+def compose_converters(first: Any, second: Any) -> Any:
+    """Compose two functions, applying ``first`` first. The result is Delayed if either one is."""
     if isinstance(first, Delayed) or isinstance(second, Delayed):
         return delayed(partial, pure=True)(_apply_in_turn, first, second)
     return partial(_apply_in_turn, first, second)
 
 
-def bind_form(function: Callable[..., Any], form: Any) -> Any:
-    """Bind ``form`` as the function's next argument; the result is Delayed if ``form`` is."""
-    return (delayed(partial, pure=True) if isinstance(form, Delayed) else partial)(function, form)
+def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
+    """Bind ``converter`` as the function's next argument; the result is Delayed if it is."""
+    return (delayed(partial, pure=True) if isinstance(converter, Delayed) else partial)(
+        function, converter
+    )
 
 
 def _apply_in_turn(first: Callable[[Any], Any], second: Callable[[Any], Any], part: Any) -> Any:
     return second(first(part))
 
 
-def _apply_to_only(function: Callable[[Any], Any], blocks: list[Any]) -> Any:
+def _apply_to_single_block(function: Callable[[Any], Any], blocks: list[Any]) -> Any:
     (block,) = blocks
     return function(block)
 
 
 def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> None:
-    """Refuse rows whose scores (n, K) are not finite, and name the columns of X that cause it."""
+    """Raise DataError if any scores (n, K) are not finite, naming the responsible columns of X."""
     if np.all(np.isfinite(scores)):
         return
     row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
     values = np.empty((1, 0)) if X is None else X[row : row + 1]
     values = np.asarray(values.toarray() if hasattr(values, "toarray") else values)
-    odd = [
+    non_finite = [
         repr(name) for name, value in zip(names, values[0], strict=True) if not np.isfinite(value)
     ]
-    found = f"NaN or infinity in {', '.join(odd)}" if odd else "values too large to predict from"
+    problem = (
+        f"NaN or infinity in {', '.join(non_finite)}"
+        if non_finite
+        else "values too large to predict from"
+    )
     raise DataError(
-        f"Input X contains {found}, first at row {row} of its block: fill in or drop such values "
+        f"Input X contains {problem}, first at row {row} of its block: fill in or drop such values "
         "before predict"
     )
 
 
 def known_lengths(rows: Any) -> tuple[int, ...] | None:
-    """Return the rows of each chunk of a dask array, if they are known."""
+    """Return the number of rows in each chunk of a dask array, or None if unknown."""
     is_known = isinstance(rows, da.Array) and not np.isnan(rows.shape[0])
     return rows.chunks[0] if is_known else None
 
 
 def lazy_arrays(**given: Any) -> dict[str, da.Array]:
-    """Convert features and the columns that belong to them to dask arrays, computing nothing.
+    """Convert features and their accompanying columns to dask arrays, without computing anything.
 
-    Values are given by the names of their arguments, as `unwrap_array` returns them. X holds the
-    features and becomes a matrix of numbers; DataError names columns whose types are not numeric.
-    None is left out. Chunks of frames have unknown sizes.
+    Pass each value under its argument name, after `unwrap_array`. X holds the features and becomes
+    a numeric matrix; a DataError lists any non-numeric columns. Arguments that are None are
+    omitted. Arrays made from frames have unknown chunk sizes.
     """
     warn_of_order(*given.values())
     arrays: dict[str, da.Array] = {}
@@ -620,41 +633,41 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
             arrays[name] = values
             if isinstance(values._meta, CodedMatrix):
                 meta = np.empty((0, 0), values.dtype)
-                arrays[name] = values.map_blocks(without_matrix, dtype=values.dtype, meta=meta)
+                arrays[name] = values.map_blocks(unwrap_coded_matrix, dtype=values.dtype, meta=meta)
             is_plain = values.dtype != object if name == "X" else values.dtype.kind in "biuf"
-            if not is_plain:  # objects may be numbers
-                form = object_block if name == "X" else partial(plain_values, argument=name)
-                meta = form(np.empty((0,) * values.ndim, values.dtype))
-                arrays[name] = values.map_blocks(form, dtype=meta.dtype, meta=meta)
+            if not is_plain:  # An object array may still hold numbers.
+                converter = object_block if name == "X" else partial(plain_values, argument=name)
+                meta = converter(np.empty((0,) * values.ndim, values.dtype))
+                arrays[name] = values.map_blocks(converter, dtype=meta.dtype, meta=meta)
         elif values is not None:
             arrays[name] = da.from_array(plain_values(values, name), chunks=-1)
     if frames:
         arrays |= _from_partitions(frames)
-    for name, scalar in scalars.items():  # one value for all rows
+    for name, scalar in scalars.items():  # A scalar is broadcast to all rows.
         column = arrays["y"] if "y" in arrays else arrays["ids"]
-        form = partial(np.full_like, fill_value=scalar, dtype=np.float64)
-        arrays[name] = column.map_blocks(form, dtype=np.float64, meta=np.empty(0))
+        converter = partial(np.full_like, fill_value=scalar, dtype=np.float64)
+        arrays[name] = column.map_blocks(converter, dtype=np.float64, meta=np.empty(0))
     return arrays
 
 
 class _Partitions(NamedTuple):
-    """A dask frame, and the function that makes arrays like ``meta`` of its partitions."""
+    """A dask frame, and the function that converts its partitions to arrays like ``meta``."""
 
     frame: Any
-    form: Callable[[Any], Any] | Delayed
+    converter: Callable[[Any], Any] | Delayed
     meta: Any
     lengths: tuple[int, ...] | None = None
 
 
 def _partitions_of(frame: Any, name: str) -> _Partitions:
-    """Say how the partitions of a frame are converted: of features, if the ``name`` is X."""
+    """Choose the converter for a frame's partitions, which are features if ``name`` is "X"."""
     if isinstance(frame, FrameEncoding):
         dense = np.empty((0, len(frame.columns)), frame.dtype)
         meta = dense if frame.meta is None else frame.meta
-        return _Partitions(frame.frame, frame.form, meta, frame.lengths)
+        return _Partitions(frame.frame, frame.converter, meta, frame.lengths)
     if name != "X":
-        form = partial(plain_values, argument=name)
-        return _Partitions(frame, form, form(frame._meta))
+        converter = partial(plain_values, argument=name)
+        return _Partitions(frame, converter, converter(frame._meta))
     if frame.ndim != 2:
         raise DataError(
             f"Expected 2D array, got 1D array instead: X is the column {frame.name!r}; give a "
@@ -664,55 +677,55 @@ def _partitions_of(frame: Any, name: str) -> _Partitions:
     dtypes = list(frame.dtypes)
     dtype, sparse = float_type(dtypes), is_sparse(dtypes)
     meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
-    form = partial(frame_block, dtype=dtype, is_sparse=sparse)
-    return _Partitions(frame, form, meta, _known_partitions(frame))
+    converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
+    return _Partitions(frame, converter, meta, _known_partitions(frame))
 
 
 def _from_partitions(given: dict[str, _Partitions]) -> dict[str, da.Array]:
     """Convert dask DataFrames and Series to arrays that share the computation of their partitions.
 
-    One task converts one partition of all frames that have the same number of them. Partitions that
-    several frames need are computed once.
+    Frames with the same number of partitions are converted together, in one task per partition. A
+    partition that several frames depend on is computed only once.
     """
     import dask.dataframe as dd
 
-    from dask_dml._data.partitions import count_partitions, settle, share_source
+    from dask_dml._data.partitions import count_partitions, freeze_partitions, share_source
 
     frames: dict[int, dict[str, _Partitions]] = {}
-    settled = settle(*(parts.frame for parts in given.values()))
-    is_shared = len(settled) == 1 or share_source(settled)
-    for (name, parts), frame in zip(given.items(), settled, strict=True):
+    frozen = freeze_partitions(*(parts.frame for parts in given.values()))
+    is_shared = len(frozen) == 1 or share_source(frozen)
+    for (name, parts), frame in zip(given.items(), frozen, strict=True):
         group = 0 if is_shared else count_partitions(frame)
         frames.setdefault(group, {})[name] = parts._replace(frame=frame)
     tasks: dict[Any, Any] = {}
     layer = "partitions-" + tokenize(frames)
-    made = []
+    converted = []
     for alike in frames.values():
         first, *others = (parts.frame for parts in alike.values())
         lengths = next((parts.lengths for parts in alike.values() if parts.lengths), None)
-        forms: Any = [parts.form for parts in alike.values()]
-        if any(isinstance(form, Delayed) for form in forms):
-            forms = delayed(forms, pure=True)
+        converters: Any = [parts.converter for parts in alike.values()]
+        if any(isinstance(converter, Delayed) for converter in converters):
+            converters = delayed(converters, pure=True)
         joined = dd.map_partitions(
-            _apply_forms,
+            _apply_converters,
             first,
             *others,
-            forms=forms,
+            converters=converters,
             names=None if lengths is None else [*alike],
             align_dataframes=False,
             enforce_metadata=False,
             meta=first._meta,
         )
         if len(frames) == 1:
-            # With several dicts, each would be optimised into a graph that reads the source again.
+            # With several groups, optimising each separately would read the source once per group.
             joined = joined.optimize()
         for key, task in dict(joined.__dask_graph__()).items():
             # `from_delayed` stores aliases under other keys, and fusing would lose them.
             tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
         is_known = lengths is not None and len(lengths) == joined.npartitions
-        made.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
+        converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
     arrays = {}
-    for alike, joined, lengths in made:
+    for alike, joined, lengths in converted:
         for number, (name, parts) in enumerate(alike.items()):
             key, across = f"{joined._name}-{name}", (0,) * (parts.meta.ndim - 1)
             own: Any = {
@@ -725,22 +738,24 @@ def _from_partitions(given: dict[str, _Partitions]) -> dict[str, da.Array]:
     return arrays
 
 
-def _apply_forms(*parts: Any, forms: Sequence[Any], names: Sequence[str] | None) -> list[Any]:
-    """Convert a partition of each frame; with ``names``, they must have the same rows."""
+def _apply_converters(
+    *parts: Any, converters: Sequence[Any], names: Sequence[str] | None
+) -> list[Any]:
+    """Convert one partition of each frame. If ``names`` is given, check that lengths match."""
     if names is not None and len({len(part) for part in parts}) > 1:
-        found = ", ".join(f"{n} has {len(part)}" for n, part in zip(names, parts, strict=True))
+        lengths = ", ".join(f"{n} has {len(part)}" for n, part in zip(names, parts, strict=True))
         raise DataError(
-            f"partitions have inconsistent numbers of samples: {found}; take both from one frame, "
-            "or partition them alike"
+            f"partitions have inconsistent numbers of samples: {lengths}; take both from one "
+            "frame, or partition them alike"
         )
-    return [form(part) for form, part in zip(forms, parts, strict=True)]
+    return [converter(part) for converter, part in zip(converters, parts, strict=True)]
 
 
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
-    """Return the chunks of each array as Delayed objects, in an array of the same shape.
+    """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
 
-    Tasks that arrays share run once. Dask's usual optimisation of single arrays would run them once
-    for each array, and a varying source would return different rows.
+    Tasks that several arrays share run only once. Dask's usual per-array optimisation would run
+    them once per array, and a non-deterministic source would then return different rows each time.
     """
     layers = [name for array in arrays for name in array.dask.layers]
     shares_none = len(set(layers)) == len(layers)
@@ -748,9 +763,9 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
 
 
 def open_blocks(X: Any) -> da.Array:
-    """Return lazy rows as an array of whole rows; partitions of a frame stay frames."""
+    """Return lazy input as a dask array with one column chunk; frame partitions stay frames."""
     lengths = known_lengths(X)
-    if isinstance(X, da.Array) and X.ndim == 1:  # texts
+    if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
         import dask.dataframe as dd
 
         X = dd.from_dask_array(X)
@@ -763,52 +778,54 @@ def open_blocks(X: Any) -> da.Array:
 
 
 def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
-    """Return each partition of a dask DataFrame with its rows of a target, as Delayed objects."""
+    """Pair each partition of a dask DataFrame with its slice of the target, as Delayed objects."""
     if y is None:
         return [(part, None) for part in delayed_partitions(frame)]
-    found = lazy_arrays(X=open_blocks(frame), y=y)
-    found = align_row_chunks(found["X"], y=ravel_column(found["y"], "y"))
-    X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(found["X"], found["y"]))
+    arrays = lazy_arrays(X=open_blocks(frame), y=y)
+    arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
+    X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(arrays["X"], arrays["y"]))
     return [*zip(X, y, strict=True)]
 
 
 def join_chunks(
-    parts: Sequence[Any], form: Callable[[Any], Any], chunks: Any, meta: Any
+    parts: Sequence[Any], converter: Callable[[Any], Any], chunks: Any, meta: Any
 ) -> da.Array:
-    """Return a dask array whose chunks, in C order, are ``form`` of Delayed parts.
+    """Build a dask array whose chunks, in C order, are ``converter`` applied to Delayed parts.
 
-    Dask would count the memory of the parts several times after `from_delayed` and `concatenate`,
-    and write parts to disk that have room.
+    With `from_delayed` and `concatenate`, Dask would count the memory of each part several times,
+    and spill parts to disk even though they fit in memory.
     """
     name = f"dml-parts-{uuid.uuid4().hex}"
-    places = np.ndindex(*map(len, chunks))
-    tasks: Any = {(name, *at): (form, part.key) for at, part in zip(places, parts, strict=True)}
+    indices = np.ndindex(*map(len, chunks))
+    tasks: Any = {
+        (name, *index): (converter, part.key) for index, part in zip(indices, parts, strict=True)
+    }
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=parts)
     return da.Array(graph, name, chunks, meta=meta)
 
 
-def align_row_chunks(X: da.Array, **beside: da.Array) -> dict[str, da.Array]:
-    """Rechunk columns, given by the names of their arguments, to the row chunks of X."""
-    arrays = {"X": X, **beside}
+def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
+    """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
+    arrays = {"X": X, **columns}
     if all(np.isnan(a.shape[0]) and a.numblocks[0] == X.numblocks[0] for a in arrays.values()):
-        return arrays  # partitions of one frame, or rows selected by the same mask
-    X, *known = find_chunk_sizes(*arrays.values())
-    found = {"X": X}
-    for name, column in zip(beside, known, strict=True):
+        return arrays  # They come from the same frame, or were selected by the same mask.
+    X, *known = with_known_chunks(*arrays.values())
+    aligned = {"X": X}
+    for name, column in zip(columns, known, strict=True):
         if column.shape[0] != X.shape[0]:
             raise DataError(
                 f"{name} has {column.shape[0]} rows and X has {X.shape[0]}: inconsistent numbers "
                 "of samples; give both the same rows"
             )
         whole = dict.fromkeys(range(1, column.ndim), -1)
-        found[name] = column.rechunk({0: X.chunks[0]} | whole)
-    return found
+        aligned[name] = column.rechunk({0: X.chunks[0]} | whole)
+    return aligned
 
 
-def find_chunk_sizes(*arrays: da.Array) -> list[da.Array]:
-    """Return the arrays with known chunk sizes, after one computation of those with unknown ones.
+def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
+    """Return the arrays with known chunk sizes, computing all unknown sizes in a single pass.
 
-    The given arrays are not changed.
+    The input arrays are not modified.
     """
     unknown = [array for array in arrays if np.isnan(array.size)]
     if not unknown:
@@ -817,8 +834,8 @@ def find_chunk_sizes(*arrays: da.Array) -> list[da.Array]:
     tasks = [list(map(shape_of, chunks.ravel())) for chunks in delayed_chunks(*unknown)]
     shapes = run(tasks, is_local=False)
     known = {}
-    for array, found in zip(unknown, shapes, strict=True):
-        grid = np.array(found, dtype=np.int64).reshape(*array.numblocks, array.ndim)
+    for array, chunk_shapes in zip(unknown, shapes, strict=True):
+        grid = np.array(chunk_shapes, dtype=np.int64).reshape(*array.numblocks, array.ndim)
         sizes = (grid[..., axis].swapaxes(0, axis) for axis in range(array.ndim))
         chunks = tuple(tuple(size.reshape(len(size), -1)[:, 0].tolist()) for size in sizes)
         known[array.name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
@@ -826,21 +843,21 @@ def find_chunk_sizes(*arrays: da.Array) -> list[da.Array]:
 
 
 def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
-    """Return a target, predictions or weights, if any; DataError says where some are missing.
+    """Return a target, predictions or weights unchanged, but raise DataError for missing values.
 
-    The blocks of dask arrays are checked when they are computed.
+    None is passed through. Dask arrays are checked lazily, when their blocks are computed.
     """
     if values is None:
         return None
     if isinstance(values, da.Array):
-        form: Any = refuse_missing
-        return values.map_blocks(form, argument, dtype=values.dtype, meta=values._meta)
+        check: Any = refuse_missing
+        return values.map_blocks(check, argument, dtype=values.dtype, meta=values._meta)
     is_float = values.dtype.kind == "f"
-    is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - each of them
+    is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
     rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
     if len(rows):
         of_block, first = "", f"{rows[0]}"
-        if block_info:  # which Dask passes
+        if block_info:  # Dask's map_blocks supplies this argument.
             of_block = f" of block {block_info[0]['chunk-location'][0]}"
             start = block_info[0]["array-location"][0][0]
             first = f"{first} of the block" if np.isnan(start) else f"{start + rows[0]}"
@@ -853,22 +870,22 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
 
 
 def compute_known_columns(**given: Any) -> dict[str, NDArray[Any]]:
-    """Compute columns as `compute_columns` does, and refuse missing values."""
+    """Like `compute_columns`, but raise DataError if any value is missing."""
     return {name: refuse_missing(v, name) for name, v in compute_columns(**given).items()}
 
 
 def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
-    """Compute targets, scores or weights, given by the names of their arguments.
+    """Compute targets, scores or weights, each passed under its argument name.
 
-    Lazy values are computed together. None is left out.
+    Lazy values are computed together. Arguments that are None are omitted.
     """
     given = {name: unwrap_array(v, name) for name, v in given.items() if v is not None}
     warn_of_order(*given.values())
     lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
     whole = {name: a if a.ndim == 1 else a.rechunk({1: -1}) for name, a in lazy.items()}
     chunks = [blocks.ravel().tolist() for blocks in delayed_chunks(*whole.values())]
-    found = dict(zip(whole, run(chunks, is_local=False) if chunks else (), strict=True))
+    computed = dict(zip(whole, run(chunks, is_local=False) if chunks else (), strict=True))
     return {
-        name: np.concatenate(found[name]) if name in found else plain_values(values, name)
+        name: np.concatenate(computed[name]) if name in computed else plain_values(values, name)
         for name, values in given.items()
     }

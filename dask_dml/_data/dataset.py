@@ -1,7 +1,8 @@
-"""Opens a dataset in a Zarr store as dask arrays.
+"""Open a dataset in a Zarr store as dask arrays.
 
-The store's group has the features ``X`` (see `features`), optionally ``y``, ``sample_weight`` and
-``ids`` (n,), and a group ``sample`` with a small random sample of the rows.
+The store's root group holds the features ``X`` (see `zarr.feature_formats`), optionally ``y``,
+``sample_weight`` and ``ids`` of shape (n,), and a group ``sample`` with a small random sample of
+the rows.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from numpy.typing import NDArray
 from dask_dml._data.chunking import BlockGrid, Layout, Overview, as_html, check_layout, make_grid
 from dask_dml._data.compute import current_workers
 from dask_dml._data.zarr.feature_formats import features_of
-from dask_dml._data.zarr.locations import Place, find_place
+from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._data.zarr.store import ZarrArray, read_chunk, read_store, read_whole
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
     from dask_dml._data.indexing import DatasetRows
-    from dask_dml._data.zarr.rechunk import Listener
+    from dask_dml._data.zarr.rechunk import ProgressCallback
 
 
 @dataclass(frozen=True)
 class Sample:
-    """Rows drawn at random from a dataset; ``index`` has their numbers there, sorted."""
+    """A random sample of a dataset's rows; ``index`` holds their sorted row indices."""
 
     X: Any  # NumPy or CSR array of shape (m, p)
     y: NDArray[Any] | None
@@ -38,18 +39,19 @@ class Sample:
 
 
 class Dataset:
-    """A table in a Zarr store, as dask arrays.
+    """A table in a Zarr store, exposed as dask arrays.
 
-    `write_dataset`, `open_dataset` and `ingest` return datasets. A dataset reads only metadata
-    until its arrays are computed. It can be pickled.
+    Datasets are returned by `write_dataset`, `open_dataset` and `ingest`. Only metadata is read
+    until the arrays are computed. Datasets can be pickled.
 
     Attributes
     ----------
     X : dask array of shape (n_rows, n_columns)
-        One chunk, and one task, for each block of the grid. Chunks are NumPy arrays, or CSR if the
-        features are sparse. Categories are indicator columns, stored as codes until computed.
+        The features, with one chunk and one task per block of the grid. Chunks are NumPy arrays,
+        or CSR if the features are sparse. Categorical columns appear one-hot encoded, but are
+        stored as integer codes until they are computed.
     y : dask array of shape (n_rows,) or None
-        The target as it was written, with X's row chunks. None if another owner has it.
+        The target as it was written, with X's row chunks. None if another party holds it.
     sample_weight, ids : dask array of shape (n_rows,) or None
     layout : {"horizontal", "vertical", "hybrid"}
     grid : BlockGrid
@@ -57,25 +59,45 @@ class Dataset:
     target : str or None
         Name of y.
     classes : ndarray or None
-        Sorted distinct values of y, if they are labels or at most 1,000 integers.
+        Sorted unique values of y, if y holds labels or at most 1,000 distinct integers.
     n_rows, n_columns : int
     storage : {"dense", "sparse", "categorical"}
-        Form of the features in the store.
+        Storage format of the features.
     n_values : int or None
-        Number of stored values of sparse features.
+        Number of stored values, if the features are sparse.
     categories : dict of str to list
         Categories of each column that is stored as codes, in order; see `ingest`.
     block_nbytes : tuple of int
-        Bytes in memory of each row of blocks of features.
+        In-memory size of the features in each row of blocks, in bytes.
     url : str
     sample : Sample
-        A small random sample of the rows, read at the first use.
+        A small random sample of the rows, read on first access.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> X, y = np.arange(12.0).reshape(6, 2), np.array([0, 1, 0, 1, 0, 1])
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     dataset = dml.write_dataset(f"{folder}/data.zarr", X, y, chunks=3)
+    ...     first_rows = dataset.X[:2].compute()
+    >>> dataset.shape
+    (6, 2)
+    >>> dataset.grid.row_chunks
+    (3, 3)
+    >>> first_rows.tolist()
+    [[0.0, 1.0], [2.0, 3.0]]
     """
 
     def __init__(
-        self, place: Place, manifest: dict[str, Any], grid: BlockGrid, arrays: dict[str, ZarrArray]
+        self,
+        location: StoreLocation,
+        manifest: dict[str, Any],
+        grid: BlockGrid,
+        arrays: dict[str, ZarrArray],
     ) -> None:
-        self._place = place
+        self._location = location
         self._manifest = manifest
         self._features = features_of(manifest)
         self._arrays = arrays
@@ -89,7 +111,7 @@ class Dataset:
         self.n_values: int | None = None if values is None else sum(values)
         self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
         self.block_nbytes = self._features.block_nbytes(grid)
-        self.url = place.url
+        self.url = location.url
         self.classes: NDArray[Any] | None = None
         if manifest["classes"] is not None:
             dtypes = {"O": object, "U": str, "b": bool}
@@ -113,7 +135,7 @@ class Dataset:
 
     @cached_property
     def sample_weight(self) -> da.Array | None:
-        """The weights of the rows, a dask array of shape (n_rows,), or None."""
+        """The sample weights, a dask array of shape (n_rows,), or None."""
         return self._column("sample_weight")
 
     @cached_property
@@ -136,10 +158,10 @@ class Dataset:
         return Sample(X, y, parts["index"], parts.get("sample_weight"))
 
     def __getitem__(self, key: Any) -> DatasetRows:
-        """Select rows by number, as the splits of scikit-learn do."""
-        from dask_dml._data.indexing import select_numbers, select_rows
+        """Select rows by position, as scikit-learn's cross-validation splitters do."""
+        from dask_dml._data.indexing import select_indices, select_rows
 
-        return select_rows(self, select_numbers(key, np.arange(self.n_rows)))
+        return select_rows(self, select_indices(key, np.arange(self.n_rows)))
 
     def repartition(
         self,
@@ -148,64 +170,65 @@ class Dataset:
         chunks: Any = "auto",
         overwrite: bool = False,
         memory_bytes: int | None = None,
-        callbacks: Sequence[Listener] = (),
+        callbacks: Sequence[ProgressCallback] = (),
         storage_options: Mapping[str, Any] | None = None,
     ) -> Dataset:
-        """Copy the dataset into another layout or other blocks.
+        """Copy the dataset to a different layout or block shape.
 
-        The workers of the current client copy, or threads of this process. If a call is stopped,
-        even by SIGKILL, the same call goes on from the blocks that are written. A progress bar
-        follows the setting ``dml.progress`` in Dask's configuration.
+        The copy runs on the workers of the current client, or on threads of this process. If it is
+        interrupted, even by SIGKILL, repeating the call resumes from the blocks already written.
+        The setting ``dml.progress`` in Dask's configuration controls the progress bar.
 
         Parameters
         ----------
         store : str, Path or zarr store
-            Target; see `write_dataset`. With ``overwrite=True`` it may be this dataset's own store.
-            Open the dataset again then.
+            Destination; see `write_dataset`. With ``overwrite=True`` it may be this dataset's own
+            store, in which case the dataset must be reopened afterwards.
         layout : {"horizontal", "vertical", "hybrid"}
         chunks : "auto", (int, int), dict or int
             See `write_dataset`.
         overwrite : bool
-            Replace an old store once the new one is complete, and an unfinished copy that was begun
-            with other arguments.
+            Whether to replace an existing store once the new one is complete, and to discard an
+            unfinished copy that was started with different arguments.
         memory_bytes : int, optional
-            Memory for blocks in this process, or in each worker: at least four times the largest
-            block of either grid, and on workers as much for each thread. By default half of the
-            free memory, or three tenths of a worker's limit.
+            Memory budget for blocks in this process, or in each worker. It must be at least four
+            times the largest block of either grid; workers need that much per thread. The default
+            is half of the free memory, or 30 % of a worker's memory limit.
         callbacks : sequence of callable
-            Each is called with a `Copied` of `dask_dml._data.zarr.rechunk` whenever blocks
-            are written.
+            Called whenever blocks have been written, with a progress record that has the
+            attributes ``stage``, ``done_bytes`` and ``total_bytes``.
         storage_options : dict, optional
-            See `write_dataset`. The dataset's own URL is used as it was opened.
+            See `write_dataset`. The dataset's own URL keeps the options it was opened with.
 
         Returns
         -------
         Dataset
-            A dataset with the same bits, row order, names, classes and sample.
+            A dataset with bit-for-bit identical values, and the same row order, names, classes and
+            sample.
 
         Raises
         ------
         DataError
-            If ``layout`` or ``chunks`` make no sense, or ``memory_bytes`` is not enough.
+            If ``layout`` or ``chunks`` is invalid, or ``memory_bytes`` is too small.
         IncompatibleError
-            If ``chunks`` and ``layout`` do not go together, or would cut the rows of sparse or
+            If ``chunks`` and ``layout`` are incompatible, or would split the columns of sparse or
             categorical features.
         StoreExistsError
-            If something is there and ``overwrite`` is False, or it is not a Zarr store.
+            If the destination exists and ``overwrite`` is False, or if it is not a Zarr store.
         StoreError
-            If the target cannot be written.
+            If the destination cannot be written.
         CorruptChunkError
-            If a chunk of this dataset is missing or its bytes have changed.
+            If a chunk of this dataset is missing or corrupt.
 
         Notes
         -----
-        New blocks are made in groups from all the old blocks that they overlap, which are read
-        whole. With more memory the groups are larger, and fewer old blocks are read again.
+        New blocks are built in groups, by reading in full every old block that the group overlaps.
+        More memory allows larger groups, so fewer old blocks have to be read more than once.
         """
         from dask_dml._data.zarr.rechunk import Stored, repartition
 
-        is_own = storage_options is None and self._place.is_url(store)
-        place = self._place if is_own else find_place(store, storage_options)
+        is_own = storage_options is None and self._location.is_url(store)
+        location = self._location if is_own else resolve_location(store, storage_options)
         itemsize = sum(self.block_nbytes) / (self.n_rows * self.n_columns)
         grid = make_grid(self.n_rows, self.n_columns, itemsize, chunks, layout)
         if self.storage != "dense" and layout != "horizontal":
@@ -215,8 +238,10 @@ class Dataset:
                 "write_dataset"
             )
         source = Stored(self._features, self.grid, self._arrays)
-        repartition(source, self._manifest, place, layout, grid, overwrite, memory_bytes, callbacks)
-        return open_dataset(place)
+        repartition(
+            source, self._manifest, location, layout, grid, overwrite, memory_bytes, callbacks
+        )
+        return open_dataset(location)
 
     def __repr__(self) -> str:
         down, across = self.grid.shape
@@ -227,31 +252,33 @@ class Dataset:
         )
 
     def overview(self) -> Overview:
-        """Sum up the sizes of blocks for the current client's workers, and advise other blocks.
+        """Summarise the block sizes for the current client's workers, and suggest better ones.
 
         Returns
         -------
-        dask_dml._data.chunking.Overview
+        Overview
+            A record with the attributes ``n_blocks``, ``block_bytes`` (largest block),
+            ``total_bytes``, ``workers``, ``worker_bytes`` (lowest and highest load) and ``advice``.
         """
         return Overview.of_blocks(self.grid, self.layout, self.block_nbytes, current_workers())
 
     def _repr_html_(self) -> str:
         down, across = self.grid.shape
-        found = self.overview()
+        overview = self.overview()
         facts = {
             "store": self.url,
             "shape": f"{self.n_rows:,} rows x {self.n_columns:,} columns {self._features.dtype}",
             "blocks": f"{self.layout}, {down} x {across}",
             "features": ", ".join(self.feature_names[:8]) + (", ..." if self.n_columns > 8 else ""),
             "target": self.described_target,
-            **found.lines(),
-            "advice": "; ".join(found.advice) or "none",
+            **overview.lines(),
+            "advice": "; ".join(overview.advice) or "none",
         }
         return as_html(facts, self.X)
 
     @property
     def described_target(self) -> str:
-        """Name of the target, and its number of classes."""
+        """The target's name and number of classes, for display."""
         if "y" not in self._arrays:
             return "none"
         n_classes = "" if self.classes is None else f" ({len(self.classes)} classes)"
@@ -259,7 +286,7 @@ class Dataset:
 
     @property
     def uid(self) -> str:
-        """Identifier that no other dataset has, not even an earlier one in the same store."""
+        """Unique identifier, which changes even when a dataset overwrites the same store."""
         return str(self._manifest["uid"])
 
     def __dask_tokenize__(self) -> tuple[str, str]:
@@ -282,12 +309,14 @@ class Dataset:
 
 def open_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -> Dataset:
     """Open one store; see `dask_dml.open_dataset`."""
-    place = find_place(store, storage_options)
-    return read_store(place, "dataset", partial(_open_arrays, place))
+    location = resolve_location(store, storage_options)
+    return read_store(location, "dataset", partial(_open_arrays, location))
 
 
-def _open_arrays(place: Place, arrays: dict[str, ZarrArray], manifest: dict[str, Any]) -> Dataset:
-    """Return the dataset of a store, and check that its manifest and arrays agree."""
+def _open_arrays(
+    location: StoreLocation, arrays: dict[str, ZarrArray], manifest: dict[str, Any]
+) -> Dataset:
+    """Build the dataset of a store, after checking that its manifest and arrays agree."""
     n_rows, n_columns = manifest["n_rows"], manifest["n_columns"]
     features = features_of(manifest)
     grid = features.grid(arrays, n_rows, n_columns)
@@ -295,13 +324,19 @@ def _open_arrays(place: Place, arrays: dict[str, ZarrArray], manifest: dict[str,
     columns = {"y", "sample_weight", "ids"} & arrays.keys()
     expected: dict[str, tuple[int, ...]] = dict.fromkeys(columns, (n_rows,))
     expected["sample/index"] = (manifest["sample"]["rows"],)
-    expected |= zip(features.names, (shape for shape, _, _ in features.forms(grid)), strict=True)
-    found = {name: arrays[name].shape for name in expected}
-    odd = [f"{k} is {found[k]}, not {expected[k]}" for k in expected if found[k] != expected[k]]
+    expected |= zip(
+        features.names, (shape for shape, _, _ in features.array_specs(grid)), strict=True
+    )
+    actual = {name: arrays[name].shape for name in expected}
+    mismatches = [
+        f"{k} is {actual[k]}, not {expected[k]}" for k in expected if actual[k] != expected[k]
+    ]
     if len(manifest["feature_names"]) != n_columns:
-        odd.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
+        mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
     if {arrays[name].chunks[0] for name in columns} - {grid.row_chunks[0]}:
-        odd.append("row chunks are unequal")
-    if odd:
-        raise StoreFormatError(f"manifest and arrays of {place.url} disagree: {'; '.join(odd)}")
-    return Dataset(place, manifest, grid, arrays)
+        mismatches.append("row chunks are unequal")
+    if mismatches:
+        raise StoreFormatError(
+            f"manifest and arrays of {location.url} disagree: {'; '.join(mismatches)}"
+        )
+    return Dataset(location, manifest, grid, arrays)

@@ -1,10 +1,10 @@
-"""Columns of tables: the types of their values, and their values as numbers, levels or times.
+"""Infer the types of table columns, and convert their values to numbers, categories or times.
 
-Floats, integers, booleans and decimals are numbers, also as objects, as categories or with missing
-values, which become NaN. Models take no text for a number: `frame_block` and `plain_values` refuse
-it. `read_floats`, `read_codes` and `read_times` read what text says, for tables that are encoded.
-They take a pandas Series, or a short list of Python values, with the same results. Lists exist
-because pandas takes longer for a single row than a web service may.
+Floats, integers, booleans and decimals count as numbers, even in object, categorical or nullable
+columns; missing values become NaN. Models never parse text as numbers: `frame_block` and
+`plain_values` reject it. Table encoders parse text with `read_floats`, `read_codes` and
+`read_times`. These accept a pandas Series or a short list of Python values, with identical results.
+Lists are supported because the overhead of pandas is too high for serving single rows.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ import scipy.sparse
 from numpy.typing import NDArray
 
 from dask_dml._data.columns import parse_text
-from dask_dml._data.columns.parse_text import BOOLEANS, ISO, NumberForm, Times
+from dask_dml._data.columns.parse_text import BOOLEANS, ISO, NumberFormat, Times
 from dask_dml._matrix.operations import Csr
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
-    # Imported late everywhere here: workers import this module, and pandas takes 65 MB.
+    # This module always imports pandas lazily, because workers import it and pandas takes 65 MB.
     import pandas as pd
 
 Column: TypeAlias = "pd.Series[Any] | list[Any]"
-# Reads a column as values that can be sorted.
+# A function that converts a column to sortable values.
 SortKey: TypeAlias = "Callable[[pd.Series[Any]], NDArray[Any]]"
 
 _REMEDIES = {
     "text": "encode text with OneHotEncoder, TableVectorizer or ingest(..., one_hot=[...])",
-    "dates": "take numbers from dates, such as column.dt.month",
-    "durations": "make numbers of durations with column.dt.total_seconds()",
+    "dates": "extract numbers from dates, such as column.dt.month",
+    "durations": "convert durations to numbers with column.dt.total_seconds()",
 }
-# Objects that may be labels, as pandas infers them. Labels of mixed types are refused later.
+# Results of pandas' `infer_dtype` that can be labels. Labels of mixed types are rejected later.
 _LABELS = ("string", "empty", "mixed", "mixed-integer")
 _OTHER_TYPES = {"U": "text", "S": "bytes", "M": "dates", "m": "durations", "c": "complex numbers"}
-# The types of objects, by what pandas infers.
+# Our type name for each result of pandas' `infer_dtype` on an object column.
 _OBJECT_TYPES = {
     "empty": "",
     "string": "text",
@@ -59,24 +59,24 @@ _OBJECT_TYPES = {
     "period": "dates",
 }
 NUMERIC = ("bool", "integer", "single", "float")
-# How columns are best read, by their type.
-NUMBER, LEVEL, TIME = "number", "level", "time"
+# The kinds of column. The kind follows from the type, and determines how the column is read.
+NUMBER, CATEGORY, TIME = "number", "level", "time"
 _KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
-# The form of numbers in text where the fit had numbers: a comma may be a decimal one or not.
-ANY_FORM = NumberForm("")
-# Share of the values that must be numbers or times, so that text is read as these. The others may
-# be marks of missing values.
+# Format for text in a column that was numeric during fit, where the role of a comma is unknown.
+ANY_FORM = NumberFormat("")
+# Text is parsed as numbers or times if at least this fraction of the values can be. The remaining
+# values may be missing-value markers.
 NEARLY_ALL = 0.95
 _PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
-# Digits that end with a year, such as 052023 and 31122024, and digits that begin with one.
+# Digit strings that end with a year, such as 052023 and 31122024, and ones that begin with a year.
 _YEAR_LAST = re.compile(r"\D*([0-9]{2}){1,2}(19|20)[0-9]{2}\D*")
 _YEAR_FIRST = re.compile(r"\D*(19|20)[0-9]{2}(0[1-9]|1[0-2])([0-9]{2})?\D*")
-# One number, such as W05, or a year and one other, such as 2024-W05 and 05/2023.
+# A single number, such as W05, or a year plus one more number, such as 2024-W05 and 05/2023.
 _PERIOD = re.compile(r"\D*([0-9]+|[0-9]{4}\D+[0-9]{1,3}|[0-9]{1,2}\D+[0-9]{4})\D*")
 
 
 def value_type(dtype: Any) -> Any:
-    """Return the type of the values behind categories, sparse columns and Arrow dictionaries."""
+    """Return the underlying value dtype of a categorical, sparse or Arrow dictionary dtype."""
     import pandas as pd
 
     if isinstance(dtype, pd.CategoricalDtype):
@@ -91,37 +91,39 @@ def value_type(dtype: Any) -> Any:
 
 
 def non_numeric_kind(dtype: Any) -> str:
-    """Name the kind of values that are not numbers, such as "text"; return "" for numbers.
+    """Return a name for a non-numeric dtype, such as "text", or "" for a numeric one.
 
-    Objects count as numbers here, since their type does not say what they are.
+    The object dtype counts as numeric here, because it does not reveal what the values are.
     """
     import pandas as pd
 
     dtype = value_type(dtype)
-    if isinstance(dtype, pd.StringDtype | pd.IntervalDtype):  # intervals have names
+    if isinstance(dtype, pd.StringDtype | pd.IntervalDtype):  # Intervals act as labels.
         return "text"
     if isinstance(dtype, pd.PeriodDtype | pd.DatetimeTZDtype):
         return "dates"
     if isinstance(dtype, pd.ArrowDtype):
         from pyarrow import types
 
-        found = dtype.pyarrow_dtype
-        if types.is_decimal(found) or types.is_null(found):
+        arrow_type = dtype.pyarrow_dtype
+        if types.is_decimal(arrow_type) or types.is_null(arrow_type):
             return ""
-        if types.is_date(found) or types.is_timestamp(found) or types.is_time(found):
+        if types.is_date(arrow_type) or types.is_timestamp(arrow_type) or types.is_time(arrow_type):
             return "dates"
         if dtype.kind == "O":
-            return str(found)
+            return str(arrow_type)
     if dtype.kind in "biuf" or dtype == np.dtype(object):
         return ""
     return _OTHER_TYPES.get(dtype.kind, str(dtype))
 
 
 def type_of(column: pd.Series[Any]) -> str:
-    """Name the type of a column's values.
+    """Return the name of the type of a column's values.
 
-    It is "bool", "integer", "single" for float32, "float", "text", "dates", "durations", "mixed",
-    or that of pandas; "" stands for objects that are all missing.
+    The name is "bool", "integer", "single" (float32), "float", "text", "dates", "durations",
+    "mixed", or pandas' own name for the dtype. It is "" for an object column in which all values
+    are
+    missing.
     """
     import pandas as pd
 
@@ -129,7 +131,7 @@ def type_of(column: pd.Series[Any]) -> str:
     if column.dtype == np.dtype(object):
         kind = pd.api.types.infer_dtype(column, skipna=True)
         if kind.startswith("mixed") and all(isinstance(x, Real | Decimal) for x in column.dropna()):
-            return "float"  # such as booleans among floats
+            return "float"  # For example, booleans are mixed with floats.
         return _OBJECT_TYPES.get(kind, "mixed")
     if kind := non_numeric_kind(dtype):
         return kind
@@ -139,7 +141,7 @@ def type_of(column: pd.Series[Any]) -> str:
 
 
 def join_types(first: str, second: str) -> str:
-    """Return the type of a column that has these two types in different rows."""
+    """Return the common type of a column that has these two types in different rows."""
     if not first or not second or first == second:
         return first or second
     if "mixed" in (first, second):
@@ -148,17 +150,18 @@ def join_types(first: str, second: str) -> str:
 
 
 def kind_of(column: pd.Series[Any]) -> str:
-    """Say how a column is best read, by its type: as numbers, levels or times."""
+    """Infer from a column's type whether to read it as numbers, categories or times."""
     import pandas as pd
 
     is_category = isinstance(column.dtype, pd.CategoricalDtype)
-    return LEVEL if is_category else _KINDS.get(type_of(column), LEVEL)
+    return CATEGORY if is_category else _KINDS.get(type_of(column), CATEGORY)
 
 
 def float_type(dtypes: Iterable[Any]) -> np.dtype[Any]:
-    """Return the float type that all columns of a frame are converted to.
+    """Return the float dtype to which all columns of a frame are converted.
 
-    It is float32 if there are float32 or float16 columns and otherwise only booleans, else float64.
+    The result is float32 if the non-boolean columns are all float32 or float16 and there is at
+    least one of them. Otherwise it is float64.
     """
     plain = [value_type(dtype) for dtype in dtypes]
     kinds = {(getattr(dtype, "kind", "O"), getattr(dtype, "itemsize", 8) <= 4) for dtype in plain}
@@ -167,7 +170,7 @@ def float_type(dtypes: Iterable[Any]) -> np.dtype[Any]:
 
 
 def is_sparse(dtypes: Iterable[Any]) -> bool:
-    """Whether a frame is stored as sparse rows: at least half of its columns leave out zeros."""
+    """Whether to store a frame as CSR: at least half its columns are sparse with fill value 0."""
     import pandas as pd
 
     kinds = [isinstance(dtype, pd.SparseDtype) and dtype.fill_value == 0 for dtype in dtypes]
@@ -175,19 +178,19 @@ def is_sparse(dtypes: Iterable[Any]) -> bool:
 
 
 def default_names(n_columns: int) -> list[str]:
-    """Return x0, x1, ... as names of columns without names."""
+    """Return x0, x1, ... as names for unnamed columns."""
     return [f"x{j}" for j in range(n_columns)]
 
 
 def are_named_rows(values: Any) -> bool:
-    """Whether values are a row as a dict, or a list of such rows, as services send them."""
+    """Whether ``values`` is a dict or a list of dicts, the format in which services send rows."""
     return type(values) is dict or (
         isinstance(values, list) and bool(values) and all(type(row) is dict for row in values)
     )
 
 
 def as_pandas(values: Any) -> Any:
-    """Convert data of polars or PyArrow, and dicts, to pandas; return other values as they are."""
+    """Convert polars data, PyArrow data and dicts to pandas; return anything else unchanged."""
     if are_named_rows(values):
         import pandas as pd
 
@@ -208,11 +211,13 @@ def check_numeric(frame: Any) -> None:
     _refuse_columns({c: kind for c, d in frame.dtypes.items() if (kind := non_numeric_kind(d))})
 
 
-def _refuse_columns(odd: dict[Any, str]) -> None:
-    """Raise DataError that names the columns with other values than numbers, if there are any."""
-    if odd:
-        named = ", ".join(f"{name!r} ({word})" for name, word in odd.items())
-        remedies = dict.fromkeys(_REMEDIES[word] for word in odd.values() if word in _REMEDIES)
+def _refuse_columns(non_numeric: dict[Any, str]) -> None:
+    """Raise a DataError that lists the given non-numeric columns, if there are any."""
+    if non_numeric:
+        named = ", ".join(f"{name!r} ({word})" for name, word in non_numeric.items())
+        remedies = dict.fromkeys(
+            _REMEDIES[word] for word in non_numeric.values() if word in _REMEDIES
+        )
         advice = "; ".join(["encode or drop them", *remedies])
         raise DataError(f"some columns are not numeric: {named}; {advice}")
 
@@ -220,13 +225,13 @@ def _refuse_columns(odd: dict[Any, str]) -> None:
 def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDArray[Any] | Csr:
     """Convert a DataFrame of shape (n, p) to one dense or CSR block of floats.
 
-    DataError names the columns that hold other values than numbers.
+    Raises a DataError that lists any non-numeric columns.
     """
     if not is_sparse and all(isinstance(d, np.dtype) and d.kind in "biuf" for d in frame.dtypes):
         return np.ascontiguousarray(frame.to_numpy(dtype=dtype))
     columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
     types = ((column.name, type_of(column)) for column in columns)
-    _refuse_columns({name: found for name, found in types if found not in (*NUMERIC, "")})
+    _refuse_columns({name: kind for name, kind in types if kind not in (*NUMERIC, "")})
     if is_sparse:
         return scipy.sparse.hstack([_sparse_column(c, dtype) for c in columns], format="csr")
     block = np.empty(frame.shape, dtype)
@@ -258,8 +263,8 @@ def _sparse_column(column: pd.Series[Any], dtype: Any) -> Any:
 def plain_values(values: Any, argument: str) -> NDArray[Any]:
     """Convert a target, weights or ids to an array of booleans, integers, floats or strings.
 
-    A missing value is NaN among numbers, which are floats then, and None among text. DataError
-    refuses bytes, dates and other values that no model predicts.
+    Missing numbers become NaN, which makes the array float, and missing strings become None. Raises
+    DataError for bytes, dates and other values that no model can predict.
     """
     import pandas as pd
 
@@ -285,13 +290,15 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
             f"for example with np.char.decode({argument}.astype(bytes))"
         )
     if kind in "mMV" or (array.dtype == object and kind not in _LABELS):
-        found = kind if array.dtype == object else array.dtype
-        raise DataError(f"{argument} holds {found} values: numbers, booleans or strings are needed")
+        type_name = kind if array.dtype == object else array.dtype
+        raise DataError(
+            f"{argument} holds {type_name} values: numbers, booleans or strings are needed"
+        )
     return array
 
 
 def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
-    """Convert objects to the numbers or booleans that they are; missing text becomes None."""
+    """Convert an object array of numbers or booleans to a native dtype; missing text is None."""
     import pandas as pd
 
     is_missing = pd.isna(values)
@@ -302,15 +309,15 @@ def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
     if kind not in ("string", "empty") and all(
         isinstance(value, Real | Decimal | np.bool_) for value in values[~is_missing]
     ):
-        return plain.astype(np.float64)  # with NaN for None
+        return plain.astype(np.float64)  # None becomes NaN.
     return plain
 
 
-# -- values of any column, as text, numbers, levels and times -------------------------------------
+# -- reading any column as text, numbers, categories or times -------------------------------------
 
 
 def plain_column(column: pd.Series[Any]) -> Any:
-    """Convert sparse values, and Arrow's floats, dates and durations, to types of NumPy."""
+    """Convert sparse columns, and Arrow floats, dates and durations, to NumPy dtypes."""
     import pandas as pd
 
     dtype = value_type(column.dtype)
@@ -321,9 +328,9 @@ def plain_column(column: pd.Series[Any]) -> Any:
 
         if types.is_temporal(dtype.pyarrow_dtype):
             values: Any = column.array
-            found = values.__arrow_array__().to_pandas(date_as_object=False)
-            return found.set_axis(column.index)
-        if dtype.kind == "f":  # Arrow does not take NaN for a missing value
+            converted = values.__arrow_array__().to_pandas(date_as_object=False)
+            return converted.set_axis(column.index)
+        if dtype.kind == "f":  # Arrow does not treat NaN as a missing value.
             plain = column.to_numpy(cast(Any, dtype).numpy_dtype, na_value=np.nan)
             return pd.Series(plain, column.index)
     if isinstance(dtype, pd.PeriodDtype):
@@ -332,46 +339,46 @@ def plain_column(column: pd.Series[Any]) -> Any:
 
 
 def as_text(values: Any) -> Any:
-    """Convert values to an Arrow array of text; those of other types get the names of levels."""
+    """Convert values to an Arrow string array, formatting non-strings with `category_name`."""
     import pyarrow as pa
 
     values = getattr(values, "array", values)
-    with suppress(pa.ArrowException, OverflowError):  # such as infinity among durations
+    with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
         text = pa.array(values, from_pandas=True)
         if isinstance(text, pa.ChunkedArray):
             text = text.combine_chunks()
         if pa.types.is_string(text.type) or pa.types.is_large_string(text.type):
             return text
-    names = [None if is_missing_value(value) else level_name(value) for value in values]
+    names = [None if is_missing_value(value) else category_name(value) for value in values]
     return pa.array(names, pa.large_string())
 
 
-def read_floats(column: Column, form: NumberForm = ANY_FORM) -> NDArray[np.float64]:
-    """Read numbers; durations become seconds, and what is no number becomes NaN.
+def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
+    """Read a column as floats. Durations become seconds, and non-numeric values become NaN.
 
-    ``form`` is that of numbers in text. If it is not known, a point is the decimal point, and
-    "1,234" becomes NaN, unless the other values of the column show what the comma is.
+    ``form`` is the format of numbers in text. If it is unknown, "." is the decimal separator, and
+    the ambiguous "1,234" becomes NaN unless other values in the column reveal what the comma means.
     """
     if isinstance(column, list):
         return np.array([_read_float(value, form) for value in column], np.float64)
     import pandas as pd
 
-    found: NDArray[np.float64]
+    floats: NDArray[np.float64]
     series = plain_column(column)
     if isinstance(series.dtype, pd.CategoricalDtype):
         of_category = read_floats(series.cat.categories.to_series(), form)
-        found = np.append(of_category, np.nan)[series.cat.codes]
+        floats = np.append(of_category, np.nan)[series.cat.codes]
     elif series.dtype.kind == "M":
-        found = np.full(len(series), np.nan)
+        floats = np.full(len(series), np.nan)
     elif series.dtype.kind == "m":
-        found = series.dt.total_seconds().to_numpy(np.float64)
+        floats = series.dt.total_seconds().to_numpy(np.float64)
     elif series.dtype == np.dtype(object) and not _is_text(series):
-        found = read_floats(series.tolist(), form)
+        floats = read_floats(series.tolist(), form)
     elif kind_of(series) == NUMBER:
-        found = series.to_numpy(np.float64, na_value=np.nan)
+        floats = series.to_numpy(np.float64, na_value=np.nan)
     else:
-        found = _read_text(as_text(series), form)
-    return found
+        floats = _read_text(as_text(series), form)
+    return floats
 
 
 def _is_text(series: pd.Series[Any]) -> bool:
@@ -380,26 +387,26 @@ def _is_text(series: pd.Series[Any]) -> bool:
     return pd.api.types.infer_dtype(series, skipna=True) == "string"
 
 
-def _read_text(text: Any, form: NumberForm) -> NDArray[np.float64]:
+def _read_text(text: Any, form: NumberFormat) -> NDArray[np.float64]:
     if form == ANY_FORM:
-        shown = parse_text.find_number_form(parse_text.summarise_text(text), NEARLY_ALL)
-        form = shown if shown and not shown.unit else form
-    found = parse_text.read_numbers(text, form)
-    is_odd = np.isnan(found) & text.is_valid().to_numpy(zero_copy_only=False)
-    if is_odd.any():
-        odd = text.filter(is_odd).dictionary_encode()
-        by_value = np.array([_read_float(value, form) for value in odd.dictionary.to_pylist()])
-        found[is_odd] = by_value[odd.indices.to_numpy()]
-    return found
+        detected = parse_text.infer_number_format(parse_text.summarise_text(text), NEARLY_ALL)
+        form = detected if detected and not detected.unit else form
+    floats = parse_text.read_numbers(text, form)
+    is_unparsed = np.isnan(floats) & text.is_valid().to_numpy(zero_copy_only=False)
+    if is_unparsed.any():
+        unparsed = text.filter(is_unparsed).dictionary_encode()
+        by_value = np.array([_read_float(value, form) for value in unparsed.dictionary.to_pylist()])
+        floats[is_unparsed] = by_value[unparsed.indices.to_numpy()]
+    return floats
 
 
-def _read_float(value: Any, form: NumberForm) -> float:
+def _read_float(value: Any, form: NumberFormat) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, np.timedelta64):
         return float(value / np.timedelta64(1, "s"))
     if isinstance(value, str):
-        if value in BOOLEANS or value.isdecimal():  # also 1067 as "01067"
+        if value in BOOLEANS or value.isdecimal():  # This also reads "01067" as 1067.
             return float(BOOLEANS.get(value, value))
         return parse_text.read_number(value, form)
     try:
@@ -408,10 +415,11 @@ def _read_float(value: Any, form: NumberForm) -> float:
         return np.nan
 
 
-def level_name(value: Any) -> str:
-    """Name a level. The number 3 has the same name as an integer, as a float and as text.
+def category_name(value: Any) -> str:
+    """Return the canonical name of a category, which is the same for 3, 3.0 and "3".
 
-    So has 0.1 in single precision, which is 0.10000000149011612 in double precision.
+    Likewise, 0.1 in single precision is named "0.1" even after it has been widened to the double
+    0.10000000149011612.
     """
     if isinstance(value, str):
         return value
@@ -420,13 +428,13 @@ def level_name(value: Any) -> str:
             return str(int(value))
         with np.errstate(over="ignore"):
             single = np.float32(value)
-        # NumPy would round a Python float before it compares them.
+        # We compare Python floats, because NumPy would first round ``value`` to single precision.
         return str(single) if float(single) == float(value) else str(float(value))
     return str(value)
 
 
-def type_levels(names: Sequence[str], dtype: Any) -> NDArray[Any]:
-    """Convert names of levels back to values of a column's type; other text stays text."""
+def cast_categories(names: Sequence[str], dtype: Any) -> NDArray[Any]:
+    """Convert category names back to values of a column's dtype; unconvertible names stay text."""
     values = np.array(names, dtype=object)
     dtype = value_type(dtype)
     plain = np.dtype(getattr(dtype, "numpy_dtype", dtype) if dtype.kind in "biuf" else object)
@@ -438,17 +446,17 @@ def type_levels(names: Sequence[str], dtype: Any) -> NDArray[Any]:
 
 
 def plain_name(text: str) -> str:
-    """Name a number or boolean in text like its value: 1.1 for "1.10", and 1067 for "01067"."""
+    """Normalise a number or boolean written as text: "1.10" gives "1.1", "01067" gives "1067"."""
     if text in BOOLEANS:
         return str(BOOLEANS[text])
     text = text.strip()
     if text.isdecimal() and text.isascii():
         return text.lstrip("0") or "0"
-    return level_name(float(text)) if _PLAIN_NUMBER.fullmatch(text) else text
+    return category_name(float(text)) if _PLAIN_NUMBER.fullmatch(text) else text
 
 
 def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
-    """Return the number of each row's level, -1 where it is missing, and an array of the levels."""
+    """Return each row's category code (-1 if missing) and the array of categories."""
     import pandas as pd
 
     codes: Any
@@ -457,31 +465,31 @@ def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
         return codes, column.cat.categories
     factorize: Any = pd.factorize
     kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""
-    if not kind.startswith("mixed"):  # where Python takes 0 and False for the same level
-        with suppress(TypeError, NotImplementedError):  # lists and other values without a hash
-            codes, levels = factorize(column)
-            return codes, levels
-    codes, levels = factorize(column.astype(object).map(level_name, na_action="ignore"))
-    return codes, levels
+    if not kind.startswith("mixed"):  # In mixed columns, 0 and False would be one category.
+        with suppress(TypeError, NotImplementedError):  # Lists, for example, are unhashable.
+            codes, categories = factorize(column)
+            return codes, categories
+    codes, categories = factorize(column.astype(object).map(category_name, na_action="ignore"))
+    return codes, categories
 
 
 def read_codes(
     column: Column, codes: Mapping[str, int], other: int, missing: int
 ) -> NDArray[np.int32]:
-    """Read levels as codes, with one code for levels that have none, and one for missing values."""
-    numbers: Any = range(len(column))
-    levels: Any = column
+    """Map categories to ``codes``, using ``other`` if unknown and ``missing`` if missing."""
+    indices: Any = range(len(column))
+    categories: Any = column
     if not isinstance(column, list):
-        numbers, levels = factorise(column)
-        levels = levels.tolist()
-    found = []
-    for level in levels:
-        name = level_name(level)
+        indices, categories = factorise(column)
+        categories = categories.tolist()
+    category_codes = []
+    for category in categories:
+        name = category_name(category)
         code = codes[name] if name in codes else codes.get(plain_name(name), other)
-        found.append(missing if is_missing_value(level) else code)
-    # A missing value has the number -1, which selects the last entry.
-    of_rows: NDArray[np.int32] = np.array([*found, missing], np.int32)[numbers]
-    return of_rows
+        category_codes.append(missing if is_missing_value(category) else code)
+    # A missing value has index -1, which selects the appended last entry.
+    row_codes: NDArray[np.int32] = np.array([*category_codes, missing], np.int32)[indices]
+    return row_codes
 
 
 def is_missing_value(value: Any) -> bool:
@@ -493,40 +501,40 @@ def is_missing_value(value: Any) -> bool:
 
 
 def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
-    """Read the local times of a zone, in microseconds; what is no time becomes NaT.
+    """Read a column as local times in ``zone``, in microseconds. Invalid values become NaT.
 
-    Times without a zone are taken as they are. Without ``zone``, others are those of UTC. Text is
-    in ISO 8601, in the column's ``form``, such as "%d.%m.%Y", or in one that tells the day from the
-    month.
+    Naive times are kept as they are. Timezone-aware times are converted to ``zone``, or to UTC if
+    it is None. Text may be in ISO 8601, in the column's format ``form``, such as "%d.%m.%Y", or in
+    any format in which day and month are unambiguous.
     """
     if isinstance(column, list):
         return np.array([_read_time(value, zone, form) for value in column], "M8[us]")
 
     series = plain_column(column)
-    found: Times = np.full(len(series), "NaT", "M8[us]")
+    times: Times = np.full(len(series), "NaT", "M8[us]")
     if series.dtype.kind == "M":
         if getattr(series.dtype, "tz", None) is not None:
             series = series.dt.tz_convert(zone or "UTC").dt.tz_localize(None)
-        found = series.to_numpy("M8[us]")
+        times = series.to_numpy("M8[us]")
     if series.dtype.kind in "iufbmM":
-        return found
+        return times
     is_read = np.zeros(len(series), bool)
     if series.dtype != np.dtype(object) or _is_text(series):
         text = as_text(series)
-        found = parse_text.read_times(text, form, zone)
-        if np.isnat(found).sum() > text.null_count:
+        times = parse_text.read_times(text, form, zone)
+        if np.isnat(times).sum() > text.null_count:
             second = ISO
-            if form == ISO:  # the other values of the column may tell the day from the month
+            if form == ISO:  # Other values in the column may disambiguate day and month.
                 form = second = (
-                    parse_text.find_time_form(parse_text.summarise_text(text), NEARLY_ALL) or ISO
+                    parse_text.infer_time_format(parse_text.summarise_text(text), NEARLY_ALL) or ISO
                 )
-            found = np.where(np.isnat(found), parse_text.read_times(text, second, zone), found)
-        is_read = ~np.isnat(found)
+            times = np.where(np.isnat(times), parse_text.read_times(text, second, zone), times)
+        is_read = ~np.isnat(times)
     if not is_read.all():
         codes, values = factorise(series[~is_read])
         by_value: Times = np.array([*(_read_time(v, zone, form) for v in values), "NaT"], "M8[us]")
-        found[~is_read] = by_value[codes]
-    return found
+        times[~is_read] = by_value[codes]
+    return times
 
 
 def _read_time(value: Any, zone: str | None, form: str) -> Any:
@@ -544,11 +552,11 @@ def _read_time(value: Any, zone: str | None, form: str) -> Any:
     return np.datetime64("NaT")
 
 
-def find_sort_key(column: pd.Series[Any]) -> SortKey | None:
-    """Find how to sort a column: by its ordered categories, or as numbers or times, also in text.
+def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
+    """Infer a sort key for a column of ordered categories, numbers or times, even if they are text.
 
-    Text with the same letters around its digits, such as "2024-W05" and "05/2023", is sorted by the
-    year, and then by its other numbers. Returns None if the order is not certain.
+    Strings that differ only in their digits, such as "2024-W05" or "05/2023", are sorted by year
+    and then by the other number. Returns None if the order is ambiguous.
     """
     import pandas as pd
 
@@ -561,13 +569,13 @@ def find_sort_key(column: pd.Series[Any]) -> SortKey | None:
         return partial(read_times, zone=None)
     names = as_text(factorise(column)[1])
     summary = parse_text.summarise_text(names)
-    time_form = parse_text.find_time_form(summary, 0.5)
+    time_form = parse_text.infer_time_format(summary, 0.5)
     if time_form is not None:
         return partial(read_times, zone=None, form=time_form) if time_form else None
     known = names.to_pylist()
     if all(map(_YEAR_LAST.fullmatch, known)) and not all(map(_YEAR_FIRST.fullmatch, known)):
         return None
-    number_form = parse_text.find_probable_form(summary)
+    number_form = parse_text.guess_number_format(summary)
     if number_form is not None:
         return partial(read_floats, form=number_form)
     are_alike = len({re.sub("[0-9]+", "0", name) for name in known}) == 1
@@ -575,9 +583,9 @@ def find_sort_key(column: pd.Series[Any]) -> SortKey | None:
 
 
 def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
-    """Read the one or two numbers in text as one, with the larger first, which is the year."""
-    found = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
-    first, second = found.to_numpy(np.float64, na_value=np.nan).T
+    """Combine the one or two numbers in each string into a sort key; the larger is the year."""
+    numbers = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
+    first, second = numbers.to_numpy(np.float64, na_value=np.nan).T
     return np.asarray(np.fmax(first, second) * 1e3 + np.fmin(first, second))
 
 

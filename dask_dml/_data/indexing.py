@@ -1,4 +1,4 @@
-"""Rows of lazy data selected by number, in any order, as scikit-learn's splits do."""
+"""Select rows of lazy data by position, in any order, as scikit-learn's splitters require."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import BlockGrid
-from dask_dml._data.dask_collections import count_rows, settle_frames
+from dask_dml._data.dask_collections import count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
 
 if TYPE_CHECKING:
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetView:
-    """Base of rows that estimators take like a `Dataset`: some of one, or of several owners."""
+    """Base class for subsets and joins of datasets, which estimators accept like a `Dataset`."""
 
     X: da.Array
     y: da.Array | None
     sample_weight: da.Array | None
     ids: da.Array | None
     grid: BlockGrid
-    block_nbytes: tuple[int, ...]  # bytes in memory of the features in each row of blocks
+    block_nbytes: tuple[int, ...]  # in-memory size of the features in each row of blocks
     feature_names: list[str]
     target: str | None  # name of y
     classes: NDArray[Any] | None  # sorted distinct values of y, if they are labels or few integers
@@ -55,7 +55,7 @@ class DatasetView:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Rows and columns."""
+        """Number of rows and number of columns."""
         return self.n_rows, self.n_columns
 
 
@@ -64,19 +64,20 @@ class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows`."""
 
     dataset: Dataset
-    rows: NDArray[np.int64]  # their numbers, in any order; shape (n,)
+    rows: NDArray[np.int64]  # row indices into the dataset, in any order; shape (n,)
 
     def __getitem__(self, key: Any) -> DatasetRows:
-        """Select some of these rows."""
-        return select_rows(self.dataset, select_numbers(key, self.rows))
+        """Select a subset of these rows by position."""
+        return select_rows(self.dataset, select_indices(key, self.rows))
 
 
 def select_rows(
     dataset: Dataset, rows: NDArray[np.int64], row_chunks: tuple[int, ...] | None = None
 ) -> DatasetRows:
-    """Select rows of a dataset by number, in any order.
+    """Select rows of a dataset by position, in any order.
 
-    ``row_chunks`` are the rows of each block; by default, borders follow those of the dataset.
+    ``row_chunks`` gives the number of rows in each resulting block. By default, the block
+    boundaries follow the dataset's own.
     """
     if row_chunks is None:
         usual = dataset.grid.row_chunks
@@ -102,10 +103,10 @@ def select_rows(
 def _take(
     rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array | None
 ) -> da.Array | None:
-    """Select the rows of a dask array, if there is one, and cut them into chunks.
+    """Select rows of a dask array and split them into ``row_chunks``; None is passed through.
 
-    The array has one chunk of columns, and NumPy, CSR or categorical blocks, as the result has. An
-    array that has these rows in these chunks already is returned itself.
+    The array must have a single column chunk. Its blocks may be NumPy, CSR or categorical, and the
+    result has the same block type. If the selection changes nothing, the array itself is returned.
     """
     if array is None:
         return None
@@ -122,8 +123,8 @@ def _take(
     return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
 
 
-def select_numbers(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the row numbers at a key: numbers, a mask or a slice, or a tuple that begins so."""
+def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Index ``rows`` with integers, a mask or a slice, or with the first element of a tuple."""
     selected: NDArray[np.int64] = np.atleast_1d(rows[key[0] if isinstance(key, tuple) else key])
     return selected
 
@@ -131,18 +132,18 @@ def select_numbers(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
 def _gather_rows(
     blocks: list[Any], rows: Sequence[slice | NDArray[np.int32]], order: NDArray[np.int32] | None
 ) -> Any:
-    found: Any = stack_rows([block[part] for block, part in zip(blocks, rows, strict=True)])
-    return found if order is None else found[order]
+    stacked: Any = stack_rows([block[part] for block, part in zip(blocks, rows, strict=True)])
+    return stacked if order is None else stacked[order]
 
 
 def choose_row_chunks(
-    rows: NDArray[np.int64], row_chunks: Sequence[int], n_usual: int
+    rows: NDArray[np.int64], row_chunks: Sequence[int], target_size: int
 ) -> tuple[int, ...]:
-    """Choose chunks for selected rows of an array, along the borders of its own ``row_chunks``.
+    """Choose chunks for selected rows of an array, following the boundaries of its ``row_chunks``.
 
-    ``rows`` has the numbers of the selected rows, ascending. Chunks much larger than ``n_usual``
-    rows are cut into equal parts, so that none has more than one and a half times as many. Small
-    neighbours are merged.
+    ``rows`` holds the selected row indices in ascending order. Chunks much larger than
+    ``target_size`` rows are split into equal parts, so that none exceeds 1.5 times that size.
+    Small adjacent chunks are merged.
 
     Examples
     --------
@@ -155,10 +156,10 @@ def choose_row_chunks(
     ends = np.searchsorted(rows, np.cumsum(row_chunks))
     joined: list[int] = []
     for n_rows in np.diff(ends, prepend=0).tolist():
-        n_parts = max(1, round(n_rows / n_usual))
+        n_parts = max(1, round(n_rows / target_size))
         least, n_more = divmod(n_rows, n_parts)
         for part in (least + 1,) * n_more + (least,) * (n_parts - n_more):
-            if joined and joined[-1] + part <= n_usual:
+            if joined and joined[-1] + part <= target_size:
                 joined[-1] += part
             elif part:
                 joined.append(part)
@@ -168,37 +169,38 @@ def choose_row_chunks(
 def locate_rows(
     rows: NDArray[np.int64], row_chunks: Sequence[int]
 ) -> tuple[list[int], list[slice | NDArray[np.int32]], NDArray[np.int32] | None]:
-    """Find rows, at least one and in any order, in the blocks of an array.
+    """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be in any order.
 
-    Returns the numbers of the blocks, the rows to take from each, counted from its first row, and
-    the order in which the taken rows have to be put; None if they are in order. Numbers are int32
-    to be small, since they are sent with tasks.
+    Returns the block indices, the block-relative rows to take from each block, and the permutation
+    that restores the requested order (None if the rows are already in order). Indices are int32 to
+    keep the tasks that carry them small.
     """
     edges = np.cumsum((0, *row_chunks))
     block = np.searchsorted(edges, rows, side="right") - 1
     by_block = np.argsort(block, kind="stable")
     blocks, starts = np.unique(block[by_block], return_index=True)
-    found: list[slice | NDArray[np.int32]] = []
+    selections: list[slice | NDArray[np.int32]] = []
     for first, part in zip(edges[blocks], np.split(rows[by_block], starts[1:]), strict=True):
         is_consecutive = np.all(np.diff(part) == 1)
         start, stop = int(part[0] - first), int(part[-1] - first) + 1
-        found.append(slice(start, stop) if is_consecutive else (part - first).astype(np.int32))
+        selections.append(slice(start, stop) if is_consecutive else (part - first).astype(np.int32))
     order = np.argsort(by_block).astype(np.int32) if np.any(np.diff(block) < 0) else None
-    return blocks.tolist(), found, order
+    return blocks.tolist(), selections, order
 
 
 # -- dask DataFrames ------------------------------------------------------------------------------
 
 
-class RowsByNumber:
-    """The accessors `take` and `iloc` of a dask DataFrame or Series, which scikit-learn needs."""
+class PositionalIndexer:
+    """Adds the `take` and `iloc` accessors that scikit-learn needs to dask frames and Series."""
 
     def __init__(self, frame: Any) -> None:
-        # A copy, since Dask keeps this object in the frame, and a cycle would keep its rows.
+        # Dask caches this accessor on the frame. We keep a copy to avoid a reference cycle, which
+        # would keep the frame's data alive.
         self._frame = frame.copy()
 
     def __call__(self, indices: Any, axis: int = 0) -> Any:
-        """Select rows by number, in the given order."""
+        """Select rows by position, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
         rows, lengths = np.asarray(indices), self._lengths
@@ -207,7 +209,7 @@ class RowsByNumber:
         return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
 
     def __getitem__(self, rows: Any) -> Any:
-        """Select rows by number, mask or slice, as in `frame.iloc[rows]`."""
+        """Select rows by position, mask or slice, as in `frame.iloc[rows]`."""
         return self(np.arange(sum(self._lengths))[rows])
 
     @cached_property
@@ -218,27 +220,31 @@ class RowsByNumber:
 def take_partitions(
     frame: Any, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
 ) -> Any:
-    """Select rows of a dask frame by number, in any order, as partitions of ``row_chunks`` rows.
+    """Select rows of a dask frame by position, in any order, into partitions sized ``row_chunks``.
 
-    ``lengths`` are the rows of the frame's partitions, from `count_rows`.
+    ``lengths`` holds the current partition lengths, as returned by `count_rows`.
     """
     import dask.dataframe as dd
 
     from dask_dml._data.partitions import per_partition
 
-    (frame,) = settle_frames(frame)
+    (frame,) = freeze_frames(frame)
     wanted, starts = np.split(rows, np.cumsum(row_chunks)[:-1]), np.cumsum((0, *lengths))
     if len(wanted) == len(lengths):
         positions = [own - start for own, start in zip(wanted, starts, strict=False)]
         if all(((own >= 0) & (own < n)).all() for own, n in zip(positions, lengths, strict=True)):
-            # Rows stay in their partitions, so that Dask can fuse this with reading them.
+            # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
     parts = frame.to_delayed()
     take, gather = delayed(_take_positions, pure=True), delayed(_gather_parts, pure=True)
     gathered = []
     for own in wanted:
-        numbers, places, order = locate_rows(own, lengths) if len(own) else ([0], [slice(0)], None)
-        taken = [take(parts[i], place) for i, place in zip(numbers, places, strict=True)]
+        numbers, selections, order = (
+            locate_rows(own, lengths) if len(own) else ([0], [slice(0)], None)
+        )
+        taken = [
+            take(parts[i], selection) for i, selection in zip(numbers, selections, strict=True)
+        ]
         gathered.append(gather(taken, order))
     return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
 
@@ -248,14 +254,14 @@ def _take_positions(part: Any, positions: Any) -> Any:
 
 
 def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
-    from dask.dataframe.dispatch import concat  # which unites the categories of the parts
+    from dask.dataframe.dispatch import concat  # It takes the union of the parts' categories.
 
     joined = concat(parts)
     return joined if order is None else joined.iloc[order]
 
 
 class _FramesFinder(MetaPathFinder):
-    """Finds dask.dataframe as others do, and registers the accessors when it is loaded."""
+    """An import hook that registers the accessors as soon as dask.dataframe has been loaded."""
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
         if fullname != "dask.dataframe":
@@ -267,27 +273,28 @@ class _FramesFinder(MetaPathFinder):
 
             def load_and_register(module: ModuleType) -> None:
                 load(module)
-                add_to_frames()
+                register_accessors()
 
             vars(spec.loader)["exec_module"] = load_and_register
         return spec
 
 
-def add_to_frames() -> None:
-    """Register the accessors, now or when a program imports dask.dataframe.
+def register_accessors() -> None:
+    """Register the accessors now, or later when the program imports dask.dataframe.
 
-    That takes as long as importing all of this package, and most programs do without it.
+    We do not import it ourselves, because that takes as long as importing this whole package, and
+    most programs do not need it.
     """
     if "dask.dataframe" not in sys.modules:
         sys.meta_path.insert(0, _FramesFinder())
         return
     import dask.dataframe as dd
 
-    # scikit-learn takes rows of a Series only if it has `iloc`.
+    # scikit-learn selects rows of a Series only if it has an `iloc` attribute.
     for name, kind, register in (
         ("take", dd.DataFrame, dd.extensions.register_dataframe_accessor),
         ("take", dd.Series, dd.extensions.register_series_accessor),
         ("iloc", dd.Series, dd.extensions.register_series_accessor),
     ):
         if not hasattr(kind, name):
-            register(name)(RowsByNumber)
+            register(name)(PositionalIndexer)

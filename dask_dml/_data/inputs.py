@@ -1,4 +1,4 @@
-"""The one door for rows: features, targets and weights of every kind, opened by one function."""
+"""The single entry point for input data: `open_rows` opens features, targets and weights."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.dask_collections import (
     EncodedRows,
     align_row_chunks,
+    as_chunked_array,
     column_names,
-    in_pieces,
     is_dask_frame,
     is_frame,
     known_lengths,
@@ -32,21 +32,22 @@ from dask_dml._data.dask_collections import (
     unwrap_array,
 )
 from dask_dml._data.dtypes import default_names, float_type, plain_values
-from dask_dml._data.indexing import add_to_frames
+from dask_dml._data.indexing import register_accessors
 from dask_dml._data.parties.federated_dataset import OwnedDataset, TransformedRows, require_target
 from dask_dml._engine.data_summary import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError
 
-# `choose_grid` aims at a 32nd of the memory that it is given. Blocks of NumPy input go to workers
-# inside tasks, and Dask warns of tasks above 10 MB: this makes blocks of 8 MB.
+# `choose_grid` targets 1/32 of the given memory, so this yields 8 MB blocks. Blocks of NumPy input
+# are sent to workers inside tasks, and Dask warns about tasks larger than 10 MB.
 _GRID_BYTES = 32 * 8_000_000
 _FLOATS = (np.float64, np.float32)
-# Arguments of scikit-learn's checks. Surveys and predictions find values that are not finite.
+# Arguments for scikit-learn's input validation. Non-finite values are detected later, by the data
+# summary or during prediction.
 _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
 
-# All estimators import this module. scikit-learn's functions then take dask frames too.
-add_to_frames()
+# Every estimator imports this module, so from here on scikit-learn can index dask frames.
+register_accessors()
 
 
 def open_rows(
@@ -57,22 +58,22 @@ def open_rows(
     argument: str = "X",
     reads_files: bool = False,
 ) -> Rows:
-    """Open features, and the target and weights that belong to them, without reading them.
+    """Open features together with their target and weights, without reading any data.
 
     Parameters
     ----------
     X : array-like, sparse matrix, DataFrame, dask array or DataFrame, Dataset, path, URL or store
-        Arrays of xarray, HDF5 and Zarr are lazy, and so are memory maps that have to be converted.
+        xarray, HDF5 and Zarr arrays stay lazy, as do memory maps that need a dtype conversion.
     y, sample_weight : array-like, dask array or Series, optional
     argument : str
-        Name of X in messages.
+        Name to use for X in error messages.
     reads_files : bool
-        Whether X may name CSV or Parquet files, which become a dask DataFrame.
+        Whether X may name CSV or Parquet files, which are opened as a dask DataFrame.
 
     Raises
     ------
     DataError
-        If values have to be converted by the user, such as a dask Bag.
+        If the user must convert an input first, such as a dask Bag.
     StoreError
         If X names a store that cannot be opened.
     """
@@ -80,8 +81,8 @@ def open_rows(
         from dask_dml._data.io.read_frame import are_table_files, read_frame
 
         X = read_frame(X) if are_table_files(X) else X
-    # Types are recognised by their module, so that zarr is not imported for plain arrays. Its own
-    # arrays are rows.
+    # We recognise zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # object with a shape is an array of features rather than a store.
     is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
     if isinstance(X, str | os.PathLike) or is_store:
         from dask_dml._data.dataset import open_dataset
@@ -92,12 +93,12 @@ def open_rows(
     elif not _is_dataset(X):
         X = unwrap_array(X, argument)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
-        X = in_pieces(X)  # otherwise a fit or a score would convert it as a whole
+        X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
     return Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
 
 
 def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
-    """Open a table, which may be in files, and take the target out of it if y names a column."""
+    """Open a table or table files, and split off the target if y is a column name."""
     X = open_rows(X, reads_files=True).X
     if not (isinstance(y, str) and hasattr(X, "columns")):
         return X, y
@@ -107,15 +108,15 @@ def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
 
 
 def _is_dataset(X: Any) -> bool:
-    # Encoded tables are from the same package, and have ``columns``.
+    # Encoded tables come from the same package, but have ``columns`` instead of ``feature_names``.
     return type(X).__module__.startswith("dask_dml._data.") and hasattr(X, "feature_names")
 
 
 @dataclass(frozen=True, eq=False)
 class Rows:
-    """Features, and the target and weights that belong to them, if they are known.
+    """Features, together with their target and weights if these are known.
 
-    X is a dataset, a dask array or DataFrame, or data in this process.
+    X is a dataset, a dask array or DataFrame, or in-memory data.
     """
 
     X: Any
@@ -124,7 +125,7 @@ class Rows:
 
     @cached_property
     def dataset(self) -> Any:
-        """The `Dataset`, or a selection or join of some, if X is one."""
+        """X if it is a `Dataset` or a subset or join of datasets, and otherwise None."""
         return self.X if _is_dataset(self.X) else None
 
     @property
@@ -134,13 +135,13 @@ class Rows:
 
     @property
     def is_pinned(self) -> bool:
-        """Whether these are parties' data, which only their own workers may read."""
-        return any(owner.is_pinned for owner in getattr(self.dataset, "owners", ()))
+        """Whether the data is pinned to parties, so that only their own workers may read it."""
+        return any(party.is_pinned for party in getattr(self.dataset, "owners", ()))
 
     def refuse_pinned(self, what: str) -> None:
-        """Refuse parties' data for operations that would move per-row values off their workers."""
+        """Reject pinned data, because ``what`` would move per-row values off its workers."""
         if self.is_pinned:
-            parties = ", ".join(repr(owner.name) for owner in self.dataset.owners)
+            parties = ", ".join(repr(party.name) for party in self.dataset.owners)
             raise IncompatibleError(
                 f"{what} needs values of single rows, and those of {parties} must stay with their "
                 "owners: have each party do this on its own store"
@@ -159,14 +160,14 @@ class Rows:
 
     @cached_property
     def names(self) -> list[str] | None:
-        """Names of the columns, if they have any."""
+        """The column names, or None if the columns are unnamed."""
         if self.dataset is None:
             return column_names(self.X)
         names = self.dataset.feature_names
         return None if names == default_names(len(names)) else names
 
     def without_target(self) -> Rows:
-        """Return the rows with a target of zeros, for models that learn from features alone."""
+        """Return the rows with a dummy target of zeros, for unsupervised models."""
         X = self.dataset.X if self.is_pinned else self.features()
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
@@ -175,7 +176,7 @@ class Rows:
         return replace(self, y=y)
 
     def target_and_weight(self, estimator: Any) -> tuple[Any, Any]:
-        """Return the target and weights, which datasets and their transformed rows bring along."""
+        """Return the target and weights, falling back to those stored in the underlying dataset."""
         y, weight, dataset = self.y, self.sample_weight, self.dataset
         if dataset is None and y is None:
             dataset = getattr(self.X, "dataset", None)
@@ -189,11 +190,11 @@ class Rows:
         return y, weight
 
     def features(self, estimator: Any = None) -> Any:
-        """Return the features as numbers: a dask array if they are lazy, and otherwise one block.
+        """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
 
-        Blocks are NumPy arrays, CSR matrices or codes of categories. scikit-learn checks those in
-        this process, and its errors name the estimator. `map_rows` applies a function to either.
-        Parties' data is refused, since Dask would compute the array on any worker.
+        Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
+        scikit-learn, whose errors name ``estimator``. `map_rows` can apply a function to either
+        kind of result. Pinned data is rejected, because Dask could compute the array on any worker.
         """
         self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
         if self.is_lazy:
@@ -204,9 +205,10 @@ class Rows:
         return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
 
     def to_score(self, estimator: Any) -> tuple[Any, Any, Any]:
-        """Return features, target and weights: all in this process, or all lazy in equal blocks.
+        """Return features, target and weights, all in memory or all lazy with aligned chunks.
 
-        A dataset stays one. Missing targets and weights are refused.
+        A dataset is returned as a dataset. Missing values in the target or the weights are an
+        error.
         """
         y, weight = self.target_and_weight(estimator)
         X, dataset, given = self.X, self.dataset, {"y": y, "sample_weight": weight}
@@ -223,7 +225,7 @@ class Rows:
         return X, y, weight
 
     def source(self, estimator: Any) -> Source:
-        """Return the rows as blocks for a fit of an `Estimator`, which says what y may be."""
+        """Return the rows as blocks for fitting; ``estimator`` determines the valid targets."""
         if self.y is None and estimator._target_kind is TargetKind.NONE:
             return self.without_target().source(estimator)
         y, weight = self.target_and_weight(estimator)
@@ -238,10 +240,10 @@ class Rows:
         else:
             rows = lazy_arrays(y=y, sample_weight=weight)
             parts = dataset.parts if isinstance(dataset, OwnedDataset) else dataset.X
-        target = rows["y"] if estimator._takes_columns else ravel_column(rows["y"], "y")
+        target = rows["y"] if estimator._is_multi_output else ravel_column(rows["y"], "y")
         source = dask_source(parts, target, rows.get("sample_weight"), self.names)
         if isinstance(X, EncodedRows):
-            # The shape tells neither the bytes of encoded rows nor those of the table's rows.
+            # Neither the encoded nor the raw size of a row can be derived from the array's shape.
             row_chunks, encoding = source.parts[0].chunks[0], X.encoding
             raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
             nbytes = tuple(n * encoding.row_nbytes for n in row_chunks)
@@ -253,21 +255,21 @@ class Rows:
         if isinstance(dataset, OwnedDataset):
             return replace(
                 source,
-                owners=tuple(owner.name if owner.is_pinned else "" for owner in dataset.owners),
-                of_target=dataset.owners.index(dataset.of_target),
+                parties=tuple(party.name if party.is_pinned else "" for party in dataset.owners),
+                target_part=dataset.owners.index(dataset.target_party),
             )
         if dataset is None:
             return source
         return replace(
             source,
             known_nbytes=dataset.block_nbytes if dataset.grid.shape[1] == 1 else None,
-            chunk_owners=getattr(dataset, "block_owners", ()),
+            chunk_parties=getattr(dataset, "block_parties", ()),
         )
 
     def _local_source(self, y: Any, weight: Any, estimator: Any) -> Source:
         is_numeric = estimator._target_kind is TargetKind.NUMBERS
         y = plain_values(y, "y")
-        if y.dtype.kind == "f":  # the survey finds missing labels
+        if y.dtype.kind == "f":  # Missing labels are detected later, by the data summary.
             refuse_missing(y, "y")
         if is_numeric and y.dtype == object:
             try:
@@ -277,9 +279,9 @@ class Rows:
                     f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
                 ) from error
         is_encoded = isinstance(self.X, NamedBlock)
-        # Only the number of encoded rows has to be checked.
+        # Encoded rows are already valid, so a placeholder is enough to check their number.
         X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
-        checks = {"multi_output": estimator._takes_columns, "y_numeric": is_numeric}
+        checks = {"multi_output": estimator._is_multi_output, "y_numeric": is_numeric}
         X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)
         X, names = self.X.plain if is_encoded else X, self.names
         X = as_csr(X, X.dtype) if is_csr(X) else X

@@ -1,7 +1,7 @@
-"""Warnings of the data: each fact once for a call, from the process that made the call.
+"""Warnings about the data, issued once per problem and call, in the process that made the call.
 
-Tasks on workers note what does not match the training data. They tell the client, which warns of
-all partitions together.
+Tasks on workers record values that do not match the training data and report them to the client,
+which issues a single warning for all partitions.
 """
 
 from __future__ import annotations
@@ -17,48 +17,52 @@ from typing import Any, TypeAlias
 from uuid import uuid4
 
 _TOPIC = "dml-unread"
-# Columns that a warning names.
-_NAMED = 20
-# Frames of these packages are no user's code.
-_OURS = ("dask_dml.", "sklearn.", "joblib.")
+# Maximum number of columns to list in one warning.
+_MAX_LISTED_COLUMNS = 20
+# Stack frames in these packages are skipped when looking for the user's call site.
+_LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.")
 
 
-# Describes what is wrong with each column, given the rows and the findings of each partition.
-Judge: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
+# Takes the row count and the findings of each partition, and returns a message per column.
+DescribeFindings: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
 
-# The columns that a search or a cross-validation has warned of.
-_told: ContextVar[set[str] | None] = ContextVar("told", default=None)
+# The columns that the current search or cross-validation has already warned about.
+_warned_columns: ContextVar[set[str] | None] = ContextVar("warned_columns", default=None)
 
 
 @contextmanager
 def warned_once() -> Iterator[None]:
-    """Warn once of each column, however many models are fitted meanwhile."""
-    token = _told.set(set())
+    """Warn at most once per column, however many models are fitted inside this context."""
+    token = _warned_columns.set(set())
     try:
         yield
     finally:
-        _told.reset(token)
+        _warned_columns.reset(token)
 
 
 def warn_of_data(message: str) -> None:
-    """Warn at the line that called this package; a task warns the clients of its cluster."""
-    _warn(message, _find_caller())
+    """Warn at the user's call site. Inside a task, forward the warning to the cluster's clients."""
+    _warn(message, _get_call_site())
 
 
-def warn_of_columns(facts: Mapping[str, str], title: str = "") -> None:
-    """Warn of facts about columns, which are sentences by the names of the columns."""
-    _warn_of_columns(facts, title, _find_caller(), _told.get())
+def warn_of_columns(problems: Mapping[str, str], title: str = "") -> None:
+    """Issue one warning from ``problems``, which maps column names to messages."""
+    _warn_of_columns(problems, title, _get_call_site(), _warned_columns.get())
 
 
-def describe_columns(facts: Mapping[str, str], title: str) -> str:
-    """Write facts about columns below a title, a line for each."""
-    lines = [f"column {name!r}: {fact}" for name, fact in facts.items()]
-    more = [f"and {len(lines) - _NAMED:,} more columns"] if len(lines) > _NAMED else []
-    return "\n".join([*filter(None, [title]), *lines[:_NAMED], *more])
+def describe_columns(problems: Mapping[str, str], title: str) -> str:
+    """Format per-column messages below a title, one line per column."""
+    lines = [f"column {name!r}: {problem}" for name, problem in problems.items()]
+    more = (
+        [f"and {len(lines) - _MAX_LISTED_COLUMNS:,} more columns"]
+        if len(lines) > _MAX_LISTED_COLUMNS
+        else []
+    )
+    return "\n".join([*filter(None, [title]), *lines[:_MAX_LISTED_COLUMNS], *more])
 
 
-def say_unread(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
-    """Say why so many rows count as missing; 0 if the number of values is not known."""
+def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
+    """Explain how many rows are treated as missing, and why. ``n_values`` is 0 if unknown."""
     values = f"{n_values or ''} values such as {example} cannot be read or have two meanings"
     if n_values == 1:
         values = f"{example} cannot be read or has two meanings"
@@ -67,43 +71,44 @@ def say_unread(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
 
 
 class PartitionFindings:
-    """Collects what the partitions of a table find in its columns, and gives one warning.
+    """Collects per-column problems from all partitions of a table, and issues a single warning.
 
-    It does so when all partitions have been encoded, or when the table is no longer used. On a
-    worker, a copy tells the original, so findings are plain values.
+    The warning is issued when every partition has been encoded, or when the table is garbage
+    collected. On a worker, this object is unpickled as a proxy that sends its findings to the
+    original, so findings must be plain values.
     """
 
-    def __init__(self, judge: Judge) -> None:
-        self._call, self._findings = uuid4().hex, _Findings(judge)
-        _open[self._call] = self
+    def __init__(self, describe: DescribeFindings) -> None:
+        self._call_id, self._findings = uuid4().hex, _Findings(describe)
+        _collectors[self._call_id] = self
         weakref.finalize(self, self._findings.warn)
 
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
-        """Add what was found in the rows of a partition, which is counted once."""
+        """Record the findings of one partition. A repeated partition is counted only once."""
         self._findings.add(partition, n_partitions, n_rows, findings)
 
     def __reduce__(self) -> Any:
-        _listen()
-        return _reopen, (self._call, self._findings.judge)
+        _subscribe()
+        return _reopen, (self._call_id, self._findings.describe)
 
     def __dask_tokenize__(self) -> str:
-        return _TOPIC  # equal rows are encoded once, although each call has its own object
+        return _TOPIC  # A constant token lets Dask deduplicate the encoding of equal rows.
 
 
-# Tables of this process whose findings are being collected, and the clients that hear of these.
-_open: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
-_listening: weakref.WeakSet[Any] = weakref.WeakSet()
+# The active collectors of this process by call ID, and the clients subscribed to their events.
+_collectors: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
+_subscribed_clients: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class _Findings:
     """The state of `PartitionFindings`, and the call site that its warning points to."""
 
-    def __init__(self, judge: Judge) -> None:
-        self._caller, self._told = _find_caller(), _told.get()
-        self.judge = judge
-        # By the number of partitions, which may differ from one computation to the next.
+    def __init__(self, describe: DescribeFindings) -> None:
+        self._caller, self._warned = _get_call_site(), _warned_columns.get()
+        self.describe = describe
+        # Findings are grouped by the partition count, which can differ between computations.
         self._parts: dict[int, dict[int, tuple[int, Mapping[str, Any]]]] = {}
         self._is_open, self._lock = True, threading.Lock()
 
@@ -113,7 +118,7 @@ class _Findings:
         with self._lock:
             parts = self._parts.pop(n_partitions, {})
             parts[partition] = n_rows, findings
-            self._parts[n_partitions] = parts  # the latest comes last
+            self._parts[n_partitions] = parts  # Reinsert so that the latest one comes last.
             is_complete = len(parts) == n_partitions
         if is_complete:
             self.warn()
@@ -122,52 +127,52 @@ class _Findings:
         with self._lock:
             if not (self._is_open and self._parts):
                 return
-            facts = self.judge([*self._parts.popitem()[1].values()])
-            self._is_open = not facts  # `head` may have seen only the first partition
-        _warn_of_columns(facts, "", self._caller, self._told)
+            problems = self.describe([*self._parts.popitem()[1].values()])
+            self._is_open = not problems  # `head` may have seen only the first partition
+        _warn_of_columns(problems, "", self._caller, self._warned)
 
 
-class _Copy:
-    """A copy of `PartitionFindings` in another process."""
+class _FindingsProxy:
+    """A proxy for `PartitionFindings` in another process."""
 
-    def __init__(self, call: str, judge: Judge) -> None:
-        self._call, self._judge = call, judge
+    def __init__(self, call_id: str, describe: DescribeFindings) -> None:
+        self._call_id, self._describe = call_id, describe
 
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
-        if (worker := _find_worker()) is None:
-            warn_of_columns(self._judge([(n_rows, findings)]))
+        if (worker := _current_worker()) is None:
+            warn_of_columns(self._describe([(n_rows, findings)]))
         else:
-            worker.log_event(_TOPIC, (self._call, partition, n_partitions, n_rows, findings))
+            worker.log_event(_TOPIC, (self._call_id, partition, n_partitions, n_rows, findings))
 
 
-def _reopen(call: str, judge: Judge) -> PartitionFindings | _Copy:
-    return _open.get(call) or _Copy(call, judge)
+def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _FindingsProxy:
+    return _collectors.get(call_id) or _FindingsProxy(call_id, describe)
 
 
-def _listen() -> None:
-    """Have the current client hear what its workers tell."""
+def _subscribe() -> None:
+    """Subscribe the current client to the findings that its workers report."""
     from distributed import default_client
 
     try:
         client = default_client()
     except ValueError:
         return
-    if client not in _listening:
-        _listening.add(client)
-        client.subscribe_topic(_TOPIC, _hear)
+    if client not in _subscribed_clients:
+        _subscribed_clients.add(client)
+        client.subscribe_topic(_TOPIC, _handle_event)
 
 
-def _hear(event: tuple[float, Any]) -> None:
-    call, *part = event[1]
-    if (collected := _open.get(call)) is not None:
+def _handle_event(event: tuple[float, Any]) -> None:
+    call_id, *part = event[1]
+    if (collected := _collectors.get(call_id)) is not None:
         collected.add(*part)
 
 
-def _find_worker() -> Any | None:
-    """Return the worker whose task this is, if it is one."""
-    # Late, since the first import takes half a second.
+def _current_worker() -> Any | None:
+    """Return the worker that is running the current task, or None outside a task."""
+    # The import is deferred because it takes half a second the first time.
     from distributed import get_worker
 
     try:
@@ -176,30 +181,30 @@ def _find_worker() -> Any | None:
         return None
 
 
-def _find_caller() -> tuple[str, int]:
-    """Return the file and the line that called this package, perhaps by way of scikit-learn."""
+def _get_call_site() -> tuple[str, int]:
+    """Return the file and line of the user code that called us, possibly via scikit-learn."""
     frame = sys._getframe(1)
-    while frame.f_back and f"{frame.f_globals.get('__name__', '')}.".startswith(_OURS):
+    while frame.f_back and f"{frame.f_globals.get('__name__', '')}.".startswith(_LIBRARY_PREFIXES):
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno
 
 
 def _warn_of_columns(
-    facts: Mapping[str, str], title: str, caller: tuple[str, int], told: set[str] | None
+    problems: Mapping[str, str], title: str, caller: tuple[str, int], warned: set[str] | None
 ) -> None:
-    if told is not None:
-        facts = {name: fact for name, fact in facts.items() if name not in told}
-        told.update(facts)
-    if facts:
-        _warn(describe_columns(facts, title), caller)
+    if warned is not None:
+        problems = {name: problem for name, problem in problems.items() if name not in warned}
+        warned.update(problems)
+    if problems:
+        _warn(describe_columns(problems, title), caller)
 
 
 def _warn(message: str, caller: tuple[str, int]) -> None:
-    if (worker := _find_worker()) is None:
-        # `warnings.warn` would remember every message, and so fill the memory of a web service.
+    if (worker := _current_worker()) is None:
+        # `warnings.warn` records every distinct message, which would leak memory in a web service.
         warnings.warn_explicit(message, UserWarning, *caller)
         return
-    # `distributed.warn` would also warn on the worker, whose output may be the client's.
+    # `distributed.warn` also warns on the worker, which may share the client's terminal.
     from distributed.protocol.pickle import dumps
 
     worker.log_event("warn", {"message": dumps(message), "category": dumps(UserWarning)})

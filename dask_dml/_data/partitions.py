@@ -1,12 +1,12 @@
-"""Dask frames whose partitions have the same rows in every computation.
+"""Freeze the partitioning of dask frames, so that each partition always has the same rows.
 
-Dask plans each computation of a frame anew, and the plan depends on what is asked for. It fuses the
-reads of Parquet files if few columns are selected, skips files by a filter, repartitions by the
-size of the selected columns, and lets a shuffle on disk write rows in the order in which threads
-finish. So a position in a frame means nothing until the frame is settled.
+Dask plans every computation of a frame from scratch, and the plan depends on the requested result.
+The optimiser fuses Parquet reads if few columns are selected, skips files that a filter excludes,
+and repartitions by the size of the selected columns. A disk-based shuffle writes rows in whatever
+order its threads finish. Row positions are therefore meaningless until the frame is frozen.
 
-Dask has no public way to do this, so this module works on its expressions. It imports
-dask.dataframe, which is slow, and so other modules import it late.
+Dask has no public API for this, so this module rewrites its expressions. Importing dask.dataframe
+is slow, so other modules import this one lazily.
 """
 
 from __future__ import annotations
@@ -27,34 +27,34 @@ from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPy
 from dask.task_spec import DataNode, Task, TaskRef
 from dask.utils import get_default_shuffle_method
 
-# Readers whose files the optimiser neither fuses nor skips; it still selects their columns. Classes
-# without a global name are pickled by value, so the scheduler does not need this package for them.
+# Variants of the Parquet readers for which the optimiser selects columns but never fuses or skips
+# files. Classes without a global name are pickled by value, so the scheduler needs no dask_dml.
 _READERS: dict[Any, Any] = {
     reader: type(
-        f"Settled{reader.__name__}",
+        f"Frozen{reader.__name__}",
         (reader,),
         {"_filter_passthrough": False, "_fusion_compression_factor": 1},
     )
     for reader in (ReadParquetFSSpec, ReadParquetPyarrowFS)
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
-SettledReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
+FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
 
 
-def settle(*frames: Any) -> list[Any]:
-    """Return dask DataFrames or Series with the same rows, whose partitions no longer change.
+def freeze_partitions(*frames: Any) -> list[Any]:
+    """Return equivalent dask DataFrames or Series whose partitioning no longer changes.
 
-    Frames that derive from one source keep sharing it, and have the same partitions. Nothing is
-    read, and Dask's configuration stays as it is.
+    Frames that derive from the same source keep sharing it, and get the same partitions. No data is
+    read, and Dask's configuration is left untouched.
     """
     together: Any = dd.map_partitions(_first, *frames, meta=frames[0]._meta).expr
     nodes = [*together.walk()]
-    if not any(map(_needs_settling, nodes)):
+    if not any(map(_needs_freezing, nodes)):
         return [*frames]
     if any(type(node) is ReadParquetPyarrowFS for node in nodes):
-        together = together.simplify()  # gives this reader its filters, once for all frames
-    # Tuning fixes the number of partitions of a groupby.
-    together = _settle_expression(together, {}).rewrite("tune", {})
+        together = together.simplify()  # Push filters into this reader, once for all frames.
+    # The "tune" pass determines the number of partitions of a groupby.
+    together = _freeze_expression(together, {}).rewrite("tune", {})
     return [new_collection(each) for each in together.args]
 
 
@@ -62,22 +62,23 @@ def _first(*partitions: Any) -> Any:
     return partitions[0]
 
 
-def _needs_settling(node: Any) -> bool:
-    is_replaced = type(node) in _READERS or _is_cut_by_size(node) or type(node) is Categorize
+def _needs_freezing(node: Any) -> bool:
+    is_replaced = type(node) in _READERS or _repartitions_by_size(node) or type(node) is Categorize
     return is_replaced or _shuffle_parameter(node) is not None
 
 
-def _settle_expression(node: Any, settled: dict[str, Any]) -> Any:
-    if _is_cut_by_size(node):
-        # Sizes depend on the selected columns, and measuring those of all would read them all.
-        return _settle_expression(node.frame, settled)
+def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
+    if _repartitions_by_size(node):
+        # Partition sizes depend on the selected columns, and measuring all of them would read
+        # the whole frame, so we drop the repartitioning.
+        return _freeze_expression(node.frame, frozen)
     if type(node) is Categorize and node.operand("index") is None:
-        # Dask's optimiser fails if two selections of columns share this expression.
+        # Dask's optimiser fails if two column selections share this expression.
         dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
-        return _settle_expression(node.frame.astype(dtypes), settled)
-    if node._name not in settled:
+        return _freeze_expression(node.frame.astype(dtypes), frozen)
+    if node._name not in frozen:
         operands = [
-            _settle_expression(each, settled) if isinstance(each, Expr) else each
+            _freeze_expression(each, frozen) if isinstance(each, Expr) else each
             for each in node.operands
         ]
         if (name := _shuffle_parameter(node)) is not None:
@@ -86,38 +87,39 @@ def _settle_expression(node: Any, settled: dict[str, Any]) -> Any:
                 operands[slot] = "tasks"  # deterministic, as is "p2p" on a cluster
         kind: Any = _READERS.get(type(node), type(node))
         is_same = all(new is old for new, old in zip(operands, node.operands, strict=True))
-        settled[node._name] = node if is_same and kind is type(node) else kind(*operands)
-    return settled[node._name]
+        frozen[node._name] = node if is_same and kind is type(node) else kind(*operands)
+    return frozen[node._name]
 
 
-def _is_cut_by_size(node: Any) -> bool:
+def _repartitions_by_size(node: Any) -> bool:
     return type(node) is Repartition and node.partition_size is not None
 
 
 def _shuffle_parameter(node: Any) -> str | None:
-    """Return the name of the parameter that says how an expression shuffles rows, if it may."""
+    """Return the name of an expression's shuffle-method parameter, or None if it has none."""
     name = "method" if isinstance(node, ShuffleBase) else "shuffle_method"
     return name if name in node._parameters else None
 
 
 def count_partitions(frame: Any) -> int:
-    """Return the number of partitions that a settled frame is computed in.
+    """Return the number of partitions that computing a frozen frame actually produces.
 
-    ``npartitions`` may overstate what `repartition` can produce. After a sort, it also computes
-    while holding a lock that a LocalCluster's scheduler needs, which deadlocks in Python 3.11.
+    ``npartitions`` can overstate what `repartition` produces. After a sort, it also triggers a
+    computation while holding a lock that a LocalCluster's scheduler needs, which deadlocks in
+    Python 3.11.
     """
     return int(frame.optimize(fuse=False).npartitions)
 
 
 def has_arbitrary_order(frame: Any) -> bool:
-    """Whether Dask shuffles the rows of a frame, so that their order depends on the computation."""
+    """Whether a frame involves a shuffle, so that its row order can vary between computations."""
     nodes = [frame.expr]
     seen = set()
     while nodes:
         node = nodes.pop()
         inputs = node.dependencies()
         if node._name in seen or any(type(each) is _PerPartition for each in inputs):
-            continue  # the result of a split is settled
+            continue  # The output of a train/test split is already frozen.
         seen.add(node._name)
         if isinstance(node, ShuffleBase | DropDuplicates):
             return True
@@ -128,15 +130,15 @@ def has_arbitrary_order(frame: Any) -> bool:
 
 
 def share_source(frames: Sequence[Any]) -> bool:
-    """Whether frames derive from one frame partition by partition, perhaps through filters."""
+    """Whether all frames derive partitionwise from the same frame, possibly through filters."""
     return bool(are_co_aligned(*(frame.expr for frame in frames)))
 
 
 def have_same_rows(frames: Sequence[Any]) -> bool:
-    """Whether frames are sure to have the same rows once settled, even if computed separately.
+    """Whether frozen frames are guaranteed to have the same rows, even if computed separately.
 
-    That holds for columns of one frame, unless it was shuffled: the optimiser may move a filter
-    past a sort, which then samples different divisions.
+    This holds for columns of the same frame unless it was shuffled, because the optimiser may move
+    a filter past a sort, which then samples different divisions.
     """
     sources = {}
     for frame in frames:
@@ -161,10 +163,11 @@ class _PerPartition(Expr):
 
 
 def per_partition(values: Sequence[Any]) -> Any:
-    """Return an argument of `map_partitions` that has a different value in each partition.
+    """Return a `map_partitions` argument that takes a different value in each partition.
 
-    Unlike ``partition_info``, it stays right if only some partitions are computed, as by ``head``.
-    Unlike a second frame, it leaves the result aligned with what is derived from it.
+    Unlike ``partition_info``, it stays correct if only some partitions are computed, for example by
+    ``head``. Unlike passing a second frame, it keeps the result aligned with frames derived from
+    it.
     """
     return _PerPartition(list(values))
 
@@ -182,9 +185,9 @@ class _WithPosition(Blockwise):
 
 
 def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> Any:
-    """Apply ``function(partition, number, n_partitions)``, which keeps columns and rows.
+    """Apply ``function(partition, index, n_partitions)``, which must preserve columns and rows.
 
-    The numbers are those of the computation that Dask finally plans, so the frame need not be
-    settled, and the result stays aligned with it.
+    The index and the count refer to the plan that Dask finally executes, so the frame does not have
+    to be frozen, and the result stays aligned with it.
     """
     return new_collection(_WithPosition(frame.expr, function))

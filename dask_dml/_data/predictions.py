@@ -1,4 +1,4 @@
-"""The dask Series that `predict` returns. Imported late, since dask.dataframe is slow to import."""
+"""The dask Series that `predict` returns. Import it lazily, as dask.dataframe is slow to load."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import numpy as np
 
 
 class PredictedSeries(dd.Series):
-    """Predictions that are aligned with a frame, and also combine with arrays, by position.
+    """Predictions that are aligned with a frame, but can also be combined with arrays by position.
 
-    Dask cannot compute ``y - series`` for an array y, so ``rows``, the same predictions as a dask
-    array, take the place of the Series there.
+    Dask cannot compute ``y - series`` if y is an array. Such operations use ``rows`` instead, which
+    holds the same predictions as a dask array.
     """
 
     def __init__(self, series: Any, rows: da.Array) -> None:

@@ -1,7 +1,7 @@
-"""Dask workers that answer the queries of a fit. Without a cluster, `_engine.local_executor` does.
+"""Evaluation of queries on a Dask cluster. Without a cluster, `_engine.local_executor` is used.
 
-- `ClusterExecutor.ask` (in `cluster`) runs a round, and `ClusterRound` sees it through.
-- `ClusterExecutor.choose_workers` gives each block to a worker, by `placement.assign_blocks`.
-- If a worker dies, `RoundRecovery` (in `recovery`) has others evaluate its blocks in that round.
-  After the round, `ClusterExecutor._redistribute` moves its blocks to other workers.
+- `ClusterExecutor.ask` (in `executor`) starts a round, and `ClusterRound` runs it to completion.
+- `ClusterExecutor.choose_workers` assigns blocks to workers with `load_balancer.assign_blocks`.
+- If a worker dies, `RoundRecovery` (in `retries`) retries its blocks on other workers within the
+  same round. Afterwards, `ClusterExecutor._redistribute` reassigns those blocks permanently.
 """

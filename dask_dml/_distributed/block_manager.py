@@ -1,13 +1,13 @@
-"""The blocks of a fit on the workers of a cluster.
+"""Loading, moving and recomputing the blocks of a fit on the workers of a cluster.
 
-Blocks stay in the workers' memory if they fit. Otherwise as many as fit stay, and the others are
-read again in every round. If a worker leaves, Dask itself makes its blocks again where it can. If a
-worker is silent, nobody waits for it: other workers make its blocks again, from the files or the
-task graphs that they came from.
+Blocks stay resident in worker memory if they fit. Otherwise as many as possible stay resident, and
+the rest are streamed, that is, read again in every round. When a worker leaves, Dask recomputes its
+blocks where it can. When a worker stops responding, the fit does not wait for it: other workers
+recompute its blocks from the original files or task graphs.
 
-Rows may be split by columns into parts, for example by their owners. The columns of one part in one
-block of rows are a column block; see `column_blocks`. Blocks of whole rows have one column block
-each.
+The data may also be partitioned vertically into *column parts*, for example one per party. A
+*column block* is the intersection of one column part with one block of rows; see `vertical`.
+Without vertical partitioning, each block consists of a single column block.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from dask_dml._data.block_source import (
     READ_AHEAD,
     WHOLE,
     BlockLoader,
-    Cut,
+    ChunkSlice,
     DaskSource,
     GraphLoader,
     RawBlock,
     RowRange,
-    find_continuations,
-    find_dependencies,
+    get_task_dependencies,
+    list_continuations,
     make_raw_block,
     merge_graphs,
     read_ahead,
     slice_rows,
 )
-from dask_dml._distributed.client import settle
+from dask_dml._distributed.client import wait_for_futures
 from dask_dml._distributed.load_balancer import choose_resident, group_reads
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
@@ -50,19 +50,19 @@ from dask_dml.errors import ClusterError
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor
 
-# Workers that hold each column block.
+# Maps each column block to the workers that hold it.
 Holders = Mapping[int, Sequence[str]]
-# Submits one task of an attempt: a function and its arguments, by default to the worker of the
-# attempt. `name` distinguishes the tasks of an attempt. A task that `is_owned` only runs on its
-# `worker`. `nbytes` counts the bytes that are sent along.
+# Submits one task of an attempt, given a function and its arguments. The task goes to the attempt's
+# worker unless `worker` is given, and may run nowhere else if `is_owned` is true. `name`
+# distinguishes the tasks of one attempt, and `nbytes` is the size of the arguments sent.
 SubmitTask = Callable[..., Future[Any]]
 
-# Seconds that the next round waits for lost blocks to be made again.
-REMAKE_S = 10.0
+# Maximum number of seconds that the next round waits for lost blocks to be recomputed.
+RECOMPUTE_S = 10.0
 
 
 class TaskRecord(NamedTuple):
-    """The column blocks that a task evaluated, and how; `blas` is empty if no BLAS was used."""
+    """Which column blocks a task evaluated, where and how fast. `blas` is empty if unused."""
 
     worker: str
     column_blocks: tuple[int, ...]
@@ -70,11 +70,12 @@ class TaskRecord(NamedTuple):
     blas: str
 
 
-class _Data(NamedTuple):
-    """Location of one column block: the futures of a chunk or None, and its rows in the chunk.
+class _BlockData(NamedTuple):
+    """The location of one column block: the futures of its chunk and its rows in that chunk.
 
-    X is a loader if there is no room for it to stay. Whole rows are then read with y and weights,
-    and repeat all steps. Only one column block of a row has y, and the results of the steps.
+    If the column block is streamed, ``X`` is a loader instead of a future. Without vertical
+    partitioning, that loader also reads ``y`` and the weights, and all steps are repeated after
+    each read. With it, only one column block per block holds ``y`` and the step results.
     """
 
     X: Any
@@ -92,18 +93,18 @@ class _Data(NamedTuple):
         return tuple(part.key if isinstance(part, Future) else None for part in self[:4])
 
 
-class Blocks:
-    """The blocks of the source of an executor, on its cluster.
+class BlockManager:
+    """Manages the blocks of an executor's data source on the cluster.
 
-    Attributes: ``placed`` has the worker of each column block. ``read_with_previous`` has the
-    blocks that are read together with the block before them, in every round.
+    ``placed`` maps each column block to its worker. ``read_with_previous`` contains the streamed
+    blocks that are read in a single operation with the preceding block.
     """
 
-    has_column_parts = False  # whether rows are split by columns into several parts
+    has_column_parts = False  # whether the data is partitioned vertically
 
     def __init__(self, executor: ClusterExecutor) -> None:
         source = executor.source
-        # A cycle would keep the user's data on the cluster until the garbage collector runs.
+        # A reference cycle would keep the user's data on the cluster until garbage collection.
         self._executor: ClusterExecutor = proxy(executor)
         self._tasks = executor.tasks
         self._client = executor.client
@@ -111,61 +112,61 @@ class Blocks:
         self._source = source
         self._columns = source.columns
         self._n_blocks = len(source.row_chunks)
-        # Whether whole rows have owners, so that a task may only run on their workers.
-        self.has_owned_rows = bool(source.columns.block_owners)
-        # Loaders of column blocks that are read again, if there is no room for all.
+        # If the rows are divided among parties, a task may only run on its party's workers.
+        self.has_owned_rows = bool(source.columns.block_parties)
+        # Loaders for streaming column blocks. The list is empty if all blocks fit in memory.
         self._readers: list[BlockLoader] = []
-        self._cuts = [Cut(block, WHOLE) for block in range(self._n_blocks)]
+        self._cuts = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         if isinstance(source, DaskSource):
-            self._cuts = source.cuts
+            self._cuts = source.chunk_slices
             if not executor.is_resident:
                 load = source.chunk_loaders if self.has_column_parts else source.loaders
                 self._readers = load()
-        # Whether some whole rows are read again in every round.
-        self._reads_rows = bool(self._readers) and not self.has_column_parts
-        self.read_with_previous = find_continuations(self._readers)
+        # Whether some blocks are streamed with all their columns, rather than part by part.
+        self._streams_rows = bool(self._readers) and not self.has_column_parts
+        self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
         self.placed: dict[int, str] = {}
-        self._data: list[_Data] = []
+        self._data: list[_BlockData] = []
         self._steps: list[Step] = []
-        # Futures that this run has created and that are still in use.
-        self._own: WeakSet[Future[Any]] = WeakSet()
+        # Futures that this run created and that are still referenced.
+        self._run_futures: WeakSet[Future[Any]] = WeakSet()
         self._serial = itertools.count()
-        # Data that was on the cluster before, by key.
+        # Futures of input data that was already on the cluster before the fit, by key.
         self._inputs: dict[Hashable, Future[Any]] = {}
-        # Functions that load a chunk again after its worker died.
+        # Functions that reload a chunk after its worker has died, by chunk number.
         self._loaders: dict[int, BlockLoader] = {}
 
-    def _find_column_blocks(self, blocks: Iterable[int]) -> list[int]:
+    def _list_column_blocks(self, blocks: Iterable[int]) -> list[int]:
         return [column_block for block in blocks for column_block in self._columns.in_block(block)]
 
-    def _find_target(self, block: int) -> int:
-        return self._columns.in_block(block)[self._columns.of_target]
+    def _get_target_column_block(self, block: int) -> int:
+        return self._columns.in_block(block)[self._columns.target_part]
 
     def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
-        """Choose a worker for a column block: the given one if the block's owner allows it."""
-        if not (owner := self._columns.owner(number)):
+        """Choose a worker for a column block, preferring ``worker`` if the party may use it."""
+        if not (party := self._columns.party(number)):
             return worker
-        theirs = self._workers_of(owner)
-        theirs = [other for other in theirs if other not in avoided] or theirs
+        candidates = self._workers_of(party)
+        candidates = [other for other in candidates if other not in avoided] or candidates
         busy = list(self.placed.values())
-        return worker if worker in theirs else min(theirs, key=busy.count, default=worker)
+        return worker if worker in candidates else min(candidates, key=busy.count, default=worker)
 
     def is_stranded(self, blocks: Collection[int]) -> bool:
-        """Whether some blocks were with workers that left, and Dask must not move them itself.
+        """Whether any of the blocks has lost its worker and must not be relocated by Dask.
 
-        Dask makes lost data again on any worker. An owner's data may only go to the owner's
-        workers, and the data of a restricted fit only to the workers that it may use.
+        Dask recomputes lost data on an arbitrary worker. But a party's data must stay on that
+        party's workers, and the data of a restricted fit must stay on the permitted workers.
         """
-        return any(map(self._is_stranded, self._find_column_blocks(blocks)))
+        return any(map(self._is_stranded, self._list_column_blocks(blocks)))
 
     def _is_stranded(self, column_block: int) -> bool:
-        owner = self._columns.owner(column_block)
-        is_bound = bool(owner) or self._tasks.is_restricted
-        return is_bound and self.placed[column_block] not in self._workers_of(owner)
+        party = self._columns.party(column_block)
+        is_bound = bool(party) or self._tasks.is_restricted
+        return is_bound and self.placed[column_block] not in self._workers_of(party)
 
     def load(self) -> None:
-        """Load all blocks, each on the worker that has its data or will keep it."""
+        """Assign every block to a worker and load it, preferring workers that hold its data."""
         if isinstance(self._source, DaskSource):
             self._load_chunks(self._source)
             return
@@ -176,75 +177,76 @@ class Blocks:
 
     def _load_chunks(self, source: DaskSource) -> None:
         chunks, cuts = source.chunks(), self._cuts
-        self._take_inputs(source)
+        self._register_inputs(source)
         graph = merge_graphs([chunk[:1] for chunk in chunks])
-        origins = [find_origin(graph, chunk[0].key, self._inputs) for chunk in chunks]
+        origins = [find_persisted_ancestor(graph, chunk[0].key, self._inputs) for chunk in chunks]
         at_origin = {b: o for b, cut in enumerate(cuts) if (o := origins[cut.chunk])}
-        self._choose_places(self._find_holders(at_origin))
-        home = self._choose_chunk_workers(self.placed)
-        not_kept = {cuts[b].chunk for b in self._choose_read(source)}
-        is_owned = {cut.chunk: bool(self._columns.owner(b)) for b, cut in enumerate(cuts)}
+        self._update_placement(self._get_holders(at_origin))
+        chunk_workers = self._choose_chunk_workers(self.placed)
+        streamed_chunks = {cuts[b].chunk for b in self._choose_streamed(source)}
+        is_owned = {cut.chunk: bool(self._columns.party(b)) for b, cut in enumerate(cuts)}
         missing: dict[tuple[str, bool], list[Delayed]] = {}
-        for chunk, worker in home.items():
+        for chunk, worker in chunk_workers.items():
             wanted = chunks[chunk]
-            if chunk in not_kept:
-                # Targets stay where each part of the columns is read by itself.
+            if chunk in streamed_chunks:
+                # When column parts are streamed separately, y and the weights remain resident.
                 wanted = wanted[1:] if self.has_column_parts else ()
             absent = [part for part in wanted if part.key not in self._inputs]
             if absent:
                 missing.setdefault((worker, is_owned[chunk]), []).extend(absent)
         futures = dict(self._inputs)
         for where, absent in missing.items():
-            made = self._tasks.persist(absent, *where)
-            self._own.update(made)
-            futures |= {future.key: future for future in made}
+            new_futures = self._tasks.persist(absent, *where)
+            self._run_futures.update(new_futures)
+            futures |= {future.key: future for future in new_futures}
         for column_block, cut in enumerate(cuts):
             X, y, weight = make_raw_block([futures.get(part.key) for part in chunks[cut.chunk]])
             X = self._readers[column_block] if X is None else X
-            self._data.append(_Data(X, y, weight, rows=cut.rows))
-        found = {
+            self._data.append(_BlockData(X, y, weight, rows=cut.rows))
+        persisted = {
             column_block: held.X
             for column_block, held in enumerate(self._data)
             if isinstance(held.X, Future) and held.X.key in self._inputs
         }
-        made_at = {column_block: (home[cut.chunk],) for column_block, cut in enumerate(cuts)}
-        self._move(made_at | self._find_holders(found))
+        loaded_at = {
+            column_block: (chunk_workers[cut.chunk],) for column_block, cut in enumerate(cuts)
+        }
+        self._move(loaded_at | self._get_holders(persisted))
 
-    def _choose_places(self, holders: Holders) -> None:
+    def _update_placement(self, holders: Holders) -> None:
         self.placed = self._executor.choose_workers(holders)
         for block in sorted(self.read_with_previous):
             self.placed[block] = self.placed[block - 1]
 
-    def _choose_read(self, source: DaskSource) -> set[int]:
-        """Choose the column blocks that are read again in every round, for lack of memory."""
+    def _choose_streamed(self, source: DaskSource) -> set[int]:
+        """Choose which column blocks to stream because they do not fit in memory."""
         if not self._readers:
             return set()
         nbytes, together = source.column_block_nbytes, self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
         largest = max(sum(nbytes[block] for block in read) for read in reads)
         memory_bytes = self._executor.memory_for_blocks(max(largest, source.read_nbytes))
-        # Without room for one block that stays, there is none for several that are read ahead.
+        # A worker with no memory to spare for resident blocks cannot afford to prefetch either.
         self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
         resident = choose_resident(nbytes, self.placed, memory_bytes, together)
         return set(range(len(nbytes))) - resident
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
-        """Choose a worker to load each chunk: the one that gets most of its column blocks."""
+        """Choose a worker to load each chunk: the one assigned most of its column blocks."""
         placed: dict[int, list[str]] = {}
         for column_block in column_blocks:
             placed.setdefault(self._cuts[column_block].chunk, []).append(self.placed[column_block])
         return {chunk: statistics.mode(workers) for chunk, workers in placed.items()}
 
-    def _take_inputs(self, source: DaskSource) -> None:
-        """Note which data is on the cluster, and replicate what cannot be made again if wanted."""
+    def _register_inputs(self, source: DaskSource) -> None:
+        """Record the inputs already on the cluster, and replicate scattered ones if requested."""
         self._inputs = {future.key: future for future in futures_of(source.arrays)}
         here = address_of(self._client)
         elsewhere = {address_of(future.client) for future in self._inputs.values()} - {here}
         if elsewhere:
             raise ClusterError(
-                f"the data is held by the cluster at {', '.join(sorted(elsewhere))} and the fit "
-                f"runs at {here}: give Runtime(client=...) the client that the data was persisted "
-                "with"
+                f"the data is held by the cluster at {', '.join(sorted(elsewhere))} but the fit "
+                f"runs at {here}: pass the client that persisted the data as Runtime(client=...)"
             )
         n_replicas, monitor = self._executor.policy.replicas, self._executor.monitor
         if n_replicas == 1 or not self._inputs:
@@ -252,18 +254,18 @@ class Blocks:
         recipes = monitor.recipe(self._inputs)
         scattered = {key: future for key, future in self._inputs.items() if key not in recipes}
         if scattered:
-            # In this order: Dask drops replicas unless the monitor has asked for them.
+            # The monitor must be notified first, or Dask would drop the new replicas as redundant.
             monitor.keep(scattered, n_replicas)
             workers = list(self._workers_of(""))
             self._client.replicate(list(scattered.values()), n=n_replicas, workers=workers)
 
-    def _send(self, block: int, raw: RawBlock) -> _Data:
-        """Send a block of this process as an argument of a task, which Dask can run again."""
-        send = partial(self._keep, keep_value, name="send", column_block=block)
+    def _send(self, block: int, raw: RawBlock) -> _BlockData:
+        """Upload a local block as a task argument, so that Dask can restore it if it is lost."""
+        send = partial(self._persist, keep_value, name="send", column_block=block)
         X, y, weight = (None if value is None else send(value) for value in raw)
-        return _Data(X, y, weight)
+        return _BlockData(X, y, weight)
 
-    def _keep(
+    def _persist(
         self,
         function: Callable[..., Any],
         *arguments: Any,
@@ -271,138 +273,144 @@ class Blocks:
         column_block: int,
         worker: str = "",
     ) -> Future[Any]:
-        """Compute a value on a worker, by default the column block's, and keep it there."""
+        """Compute and persist a value on a worker, by default the column block's worker."""
         future: Future[Any] = self._tasks.submit(
             function,
             *arguments,
             key=self._tasks.key(name, self._columns.block(column_block), next(self._serial)),
             worker=worker or self.placed[column_block],
-            is_owned=bool(self._columns.owner(column_block)),
+            is_owned=bool(self._columns.party(column_block)),
         )
-        self._own.add(future)
+        self._run_futures.add(future)
         return future
 
     def derive(self, step: Step) -> None:
-        """Have every block compute a value and keep it."""
+        """Apply a step to every block and store the result with the block."""
         self._steps.append(step)
         for block in range(self._n_blocks):
-            self._do_steps(block, [step])
+            self._apply_steps(block, [step])
 
-    def _do_steps(self, block: int, steps: Sequence[Step]) -> None:
-        """Have a block do further steps, unless it is read again and repeats all steps then."""
-        column_block = self._find_target(block)
+    def _apply_steps(self, block: int, steps: Sequence[Step]) -> None:
+        """Apply steps to a resident block. Streamed blocks repeat all steps on each read."""
+        column_block = self._get_target_column_block(block)
         for step in steps if self._data[column_block].futures else ():
             parts = self._select_parts(block, step.reads | {"kept"})
             arguments = step.for_block(block), block, *parts
-            kept = self._keep(_do_step, *arguments, name=step.name, column_block=column_block)
+            kept = self._persist(_apply_step, *arguments, name=step.name, column_block=column_block)
             self._data[column_block] = self._data[column_block]._replace(kept=kept)
 
     def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
-        """Return the arguments of `cut_block`: futures of the parts that are read."""
-        held = self._data[self._find_target(block)]
+        """Return the arguments of `cut_block`, with futures only for the parts in ``reads``."""
+        held = self._data[self._get_target_column_block(block)]
         names = held._fields[:4]
         X, y, weight, kept = (getattr(held, name) if name in reads else None for name in names)
         return X, y, weight, held.rows, kept
 
-    # -- moving and making again ------------------------------------------------------------
+    # -- moving and recomputing -------------------------------------------------------------
 
-    def place(self, avoided: Collection[str]) -> int:
-        """Move column blocks to their workers; return how many were moved or made again."""
-        if self._reads_rows:
-            kept = {b: (self.placed[b],) for b, held in enumerate(self._data) if held.futures}
-            self._choose_places(kept)
-            return len(self._make_again([b for b, at in kept.items() if self.placed[b] not in at]))
-        missing, holders = self._find_missing(self.placed, avoided)
+    def rebalance(self, avoided: Collection[str]) -> int:
+        """Reassign column blocks to workers, and return how many were moved or recomputed."""
+        if self._streams_rows:
+            resident = {b: (self.placed[b],) for b, held in enumerate(self._data) if held.futures}
+            self._update_placement(resident)
+            return len(
+                self._recompute_column_blocks(
+                    [b for b, at in resident.items() if self.placed[b] not in at]
+                )
+            )
+        missing, holders = self._list_missing(self.placed, avoided)
         self.placed = self._executor.choose_workers(holders)
-        made = self._make_again(missing)
-        moved = self._move({b: where for b, where in holders.items() if b not in made})
-        return len(made) + moved
+        recomputed = self._recompute_column_blocks(missing)
+        moved = self._move({b: where for b, where in holders.items() if b not in recomputed})
+        return len(recomputed) + moved
 
-    def remake(
+    def recompute(
         self, blocks: Collection[int], worker: str, avoided: Collection[str]
     ) -> set[int] | None:
-        """Make blocks again on a worker if only avoided workers have them; return what was made.
+        """Recompute on ``worker`` those blocks that are only available on ``avoided`` workers.
 
-        Returns None if some cannot be made without the avoided workers.
+        Returns the recomputed column blocks, or None if a block cannot be recomputed without the
+        avoided workers.
         """
-        column_blocks = self._find_column_blocks(blocks)
-        owners = set(filter(None, map(self._columns.owner, column_blocks)))
-        if not all(set(self._workers_of(owner)) - set(avoided) for owner in owners):
+        column_blocks = self._list_column_blocks(blocks)
+        parties = set(filter(None, map(self._columns.party, column_blocks)))
+        if not all(set(self._workers_of(party)) - set(avoided) for party in parties):
             return None
-        # Also make the missing neighbours from the same chunks: these are loaded only once then.
+        # Other missing blocks of the same chunks are included, so that each chunk is loaded once.
         chunks = {self._cuts[column_block].chunk for column_block in column_blocks}
         related = [b for b, cut in enumerate(self._cuts) if cut.chunk in chunks]
-        missing, _ = self._find_missing(related, avoided)
+        missing, _ = self._list_missing(related, avoided)
         lost = {self._cuts[b].chunk for b in missing if b in column_blocks}
-        if len(self._find_loaders(lost)) < len(lost):
+        if len(self._get_loaders(lost)) < len(lost):
             return None
         for column_block in missing:
             self.placed[column_block] = self.choose_worker(column_block, worker, avoided)
-        return self._make_again(missing)
+        return self._recompute_column_blocks(missing)
 
-    def find_blocker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
-        """Find an avoided worker that alone has some of these blocks; empty for none."""
-        missing, holders = self._find_missing(self._find_column_blocks(blocks), avoided)
-        keepers = {
+    def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
+        """Return an avoided worker that holds the only copy of one of the blocks, or ""."""
+        missing, holders = self._list_missing(self._list_column_blocks(blocks), avoided)
+        sole_holders = {
             worker
             for column_block in missing
             for worker in holders.get(column_block) or (self.placed[column_block],)
         }
-        return min(keepers & set(avoided), default="")
+        return min(sole_holders & set(avoided), default="")
 
-    def _find_missing(
+    def _list_missing(
         self, column_blocks: Collection[int], avoided: Collection[str]
     ) -> tuple[list[int], Holders]:
-        """Find column blocks that have to be made again, and the workers that hold each one.
+        """Return the column blocks that must be recomputed, and the workers holding each block.
 
-        These have failed, are stranded, or are on avoided workers only.
+        A column block must be recomputed if its task failed, if it is stranded, or if only avoided
+        workers hold it.
         """
         stranded = set(filter(self._is_stranded, column_blocks))
-        kept = {
+        resident = {
             column_block: X
             for column_block in column_blocks
             if column_block not in stranded and isinstance(X := self._data[column_block].X, Future)
         }
-        holders = self._find_holders(kept, avoided)
+        holders = self._get_holders(resident, avoided)
 
         def is_missing(column_block: int) -> bool:
             futures = self._data[column_block].futures
             if column_block in stranded or any(future.status == "error" for future in futures):
                 return True
-            if self._reads_rows and not futures:
+            if self._streams_rows and not futures:
                 return False  # any worker can read it
             return set(holders.get(column_block) or (self.placed[column_block],)) <= set(avoided)
 
         return list(filter(is_missing, column_blocks)), holders
 
-    def _make_again(self, column_blocks: Sequence[int]) -> set[int]:
-        """Make column blocks again if that is possible; return those that were made."""
-        if self._reads_rows:
-            # Other workers have no room for them, so they are read again in every round.
-            again = {b for b in column_blocks if self._data[b].futures}
-            for block in again:
-                self._data[block] = _Data(self._readers[block])
-            return again
-        home = self._choose_chunk_workers(column_blocks)
-        loaders = self._find_loaders(home)
-        made: dict[int, _Data] = {}
-        again = {
+    def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
+        """Recompute column blocks where possible, and return the ones that were recomputed."""
+        if self._streams_rows:
+            # The remaining workers have no memory to spare, so these blocks are streamed from now.
+            recomputed = {b for b in column_blocks if self._data[b].futures}
+            for block in recomputed:
+                self._data[block] = _BlockData(self._readers[block])
+            return recomputed
+        chunk_workers = self._choose_chunk_workers(column_blocks)
+        loaders = self._get_loaders(chunk_workers)
+        reloaded: dict[int, _BlockData] = {}
+        recomputed = {
             b for b in column_blocks if self._cuts[b].chunk in loaders and not self._is_stranded(b)
         }
-        for column_block in sorted(again):
+        for column_block in sorted(recomputed):
             chunk, rows = self._cuts[column_block]
-            if chunk not in made:
-                made[chunk] = self._load_again(loaders[chunk], column_block, home[chunk])
-            self._data[column_block] = made[chunk]._replace(rows=rows)
-            if self.placed[column_block] != home[chunk]:
-                self._copy(column_block, home[chunk])
+            if chunk not in reloaded:
+                reloaded[chunk] = self._reload(loaders[chunk], column_block, chunk_workers[chunk])
+            self._data[column_block] = reloaded[chunk]._replace(rows=rows)
+            if self.placed[column_block] != chunk_workers[chunk]:
+                self._copy(column_block, chunk_workers[chunk])
             block = self._columns.block(column_block)
-            if column_block == self._find_target(block):
-                self._do_steps(block, self._steps)
-        return again
+            if column_block == self._get_target_column_block(block):
+                self._apply_steps(block, self._steps)
+        return recomputed
 
-    def _find_loaders(self, chunks: Collection[int]) -> dict[int, BlockLoader]:
-        """Find the loader of each chunk; chunks that cannot be made again have none."""
+    def _get_loaders(self, chunks: Collection[int]) -> dict[int, BlockLoader]:
+        """Return a loader for each chunk, omitting chunks that cannot be recomputed."""
         source = self._source
         unknown = [chunk for chunk in chunks if chunk not in self._loaders]
         if not unknown:
@@ -416,41 +424,41 @@ class Blocks:
             graph = merge_graphs(parts)
             for chunk in unknown:
                 keys = tuple(part.key for part in parts[chunk])
-                if (own := join_graphs(graph, keys, recipes)) is not None:
-                    self._loaders[chunk] = GraphLoader(own, keys)
+                if (subgraph := join_graphs(graph, keys, recipes)) is not None:
+                    self._loaders[chunk] = GraphLoader(subgraph, keys)
         return {chunk: self._loaders[chunk] for chunk in chunks if chunk in self._loaders}
 
-    def _load_again(self, loader: BlockLoader, column_block: int, worker: str) -> _Data:
-        """Load the chunk of a column block again."""
+    def _reload(self, loader: BlockLoader, column_block: int, worker: str) -> _BlockData:
+        """Reload the chunk that contains a column block."""
         if not isinstance(self._source, DaskSource):
             return self._send(column_block, loader())
         held = self._data[column_block]
         if not held.futures:
             return held
-        raw = self._keep(loader, name="load", column_block=column_block, worker=worker)
-        made = partial(self._keep, name="made", column_block=column_block, worker=worker)
+        raw = self._persist(loader, name="load", column_block=column_block, worker=worker)
+        extract = partial(self._persist, name="made", column_block=column_block, worker=worker)
         X, y, weight = (
-            made(itemgetter(i), raw) if isinstance(part, Future) else part
+            extract(itemgetter(i), raw) if isinstance(part, Future) else part
             for i, part in enumerate(held[:3])
         )
-        return _Data(X, y, weight)
+        return _BlockData(X, y, weight)
 
-    def _find_holders(
+    def _get_holders(
         self, column_blocks: Mapping[int, Future[Any]], avoided: Collection[str] = ()
     ) -> dict[int, Sequence[str]]:
-        """Find the workers that hold each column block."""
+        """Ask the scheduler which workers hold each column block."""
         if not column_blocks:
             return {}
         futures = list(column_blocks.values())
         if not avoided:
-            # Blocks that are still being made get some time. If they are lost for good, the next
-            # round fails, with an error that names them.
-            settle(self._client, futures, REMAKE_S)
+            # We wait briefly for blocks that are still being computed. If they are permanently
+            # lost, the next round fails with an error that names them.
+            wait_for_futures(self._client, futures, RECOMPUTE_S)
         who_has = self._client.who_has(futures)
         return {b: who_has.get(future.key, ()) for b, future in column_blocks.items()}
 
     def _move(self, holders: Holders) -> int:
-        """Copy column blocks to their workers if needed; return how many were copied."""
+        """Copy column blocks to their assigned workers if needed, and return how many moved."""
         moved = 0
         for column_block, where in holders.items():
             if where and self.placed[column_block] not in where:
@@ -459,72 +467,75 @@ class Blocks:
         return moved
 
     def _copy(self, column_block: int, worker: str) -> None:
-        """Copy the rows of a column block to its worker, from another one that has the chunk."""
+        """Copy a column block to its assigned worker from ``worker``, which holds its chunk."""
         held = self._data[column_block]
         if not isinstance(held.X, Future):
             return
         X, y, weight, kept, rows = held
         if rows != WHOLE:
-            cut = partial(self._keep, name="cut", column_block=column_block, worker=worker)
+            cut = partial(self._persist, name="cut", column_block=column_block, worker=worker)
             X, y, weight = (
                 None if part is None else cut(slice_rows, part, rows) for part in held[:3]
             )
-        move = partial(self._keep, keep_value, name="move", column_block=column_block)
-        self._data[column_block] = _Data(move(X), y, weight, None if kept is None else move(kept))
+        move = partial(self._persist, keep_value, name="move", column_block=column_block)
+        self._data[column_block] = _BlockData(
+            move(X), y, weight, None if kept is None else move(kept)
+        )
 
     # -- rounds -----------------------------------------------------------------------------
 
     def submit(
-        self, numbers: Sequence[int], query: Query[Any], sent: Any, submit: SubmitTask
+        self, numbers: Sequence[int], query: Query[Any], payload: Any, submit: SubmitTask
     ) -> list[Future[Any]]:
-        """Submit the tasks that ask some blocks; `read_results` takes their results.
+        """Submit the tasks that evaluate a query on some blocks; see `read_results`.
 
-        ``sent`` is the query, or its future if many tasks share it.
+        ``payload`` is the query itself, or a future of it if many tasks share it.
         """
         held: list[Any] = []
         steps: list[list[Step]] = []
         for number in numbers:
-            is_read = not self._data[number].futures
+            is_streamed = not self._data[number].futures
             held.append(
-                self._data[number].X if is_read else self._select_parts(number, query.reads)
+                self._data[number].X if is_streamed else self._select_parts(number, query.reads)
             )
-            steps.append([step.for_block(number) for step in self._steps] if is_read else [])
-        arguments = sent, self._n_blocks, tuple(numbers), held, steps, self._n_ahead
-        return [submit(_ask, *arguments, is_owned=self.has_owned_rows)]
+            steps.append([step.for_block(number) for step in self._steps] if is_streamed else [])
+        arguments = payload, self._n_blocks, tuple(numbers), held, steps, self._n_ahead
+        return [submit(_evaluate_shard, *arguments, is_owned=self.has_owned_rows)]
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
     ) -> tuple[Sequence[tuple[Node, Any]], Sequence[TaskRecord], int]:
-        """Put together the results of the tasks that were submitted for some blocks.
+        """Combine the results of the tasks that `submit` created for some blocks.
 
-        Returns nodes of the tree that adds up all blocks, what was evaluated, and the bytes sent.
+        Returns the partial sums as `TreeSum` nodes, a record of each task, and the number of bytes
+        transferred.
         """
         (result,) = results
         record = TaskRecord(result.worker, tuple(numbers), result.busy_s, result.blas)
         return result.nodes, [record], result.nbytes
 
     def keys(self) -> Sequence[BlockKeys]:
-        """Return the keys under which workers keep each block of whole rows."""
+        """Return each block's location in worker memory, for data without column parts."""
         return [BlockKeys(number, held.keys, held.rows) for number, held in enumerate(self._data)]
 
-    def find_blocks(self, keys: Collection[Hashable]) -> set[int]:
-        """Find the blocks to which keys on the cluster belong."""
+    def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
+        """Return the blocks whose data is stored under any of the given Dask keys."""
         placed, keys = enumerate(self._data), set(keys)
         return {self._columns.block(b) for b, held in placed if not keys.isdisjoint(held.keys)}
 
     def release(self) -> None:
-        """Release all futures of this run; data that others hold stays."""
-        # Explicitly, since a traceback that is kept would keep them.
-        for future in self._own:
+        """Release all futures of this run. Data that is referenced elsewhere is unaffected."""
+        # The futures are released explicitly because a stored traceback would keep them alive.
+        for future in self._run_futures:
             future.release()
         self._inputs, self._data = {}, []
 
 
-def _do_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
+def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
     return cut_block(number, *parts).after([step]).kept
 
 
-def _ask(
+def _evaluate_shard(
     query: Query[Any],
     n_blocks: int,
     numbers: Sequence[int],
@@ -532,32 +543,33 @@ def _ask(
     steps: Sequence[Sequence[Step]],
     n_ahead: int,
 ) -> ShardResult[Any]:
-    """Ask blocks that are in memory, or are read while earlier ones are in use.
+    """Evaluate a query on the blocks of a shard, prefetching streamed blocks in the background.
 
-    ``held`` has the loader of each block, or else the arguments of `cut_block`. A block that is
-    read does its ``steps``.
+    ``held`` contains a loader for each streamed block, and the arguments of `cut_block` for each
+    resident block. ``steps`` contains the steps to apply to each streamed block after reading it.
     """
     blocks = (
-        own if callable(own) else cut_block(number, *own)
-        for number, own in zip(numbers, held, strict=True)
+        source if callable(source) else cut_block(number, *source)
+        for number, source in zip(numbers, held, strict=True)
     )
     opened = map(open_block, numbers, read_ahead(blocks, n_ahead), steps)
-    return query.answer_shard(n_blocks, opened, get_worker().address)
+    return query.evaluate_shard(n_blocks, opened, get_worker().address)
 
 
-def find_origin(
+def find_persisted_ancestor(
     graph: Mapping[Any, Any], key: Any, futures: Mapping[Any, Future[Any]]
 ) -> Future[Any] | None:
-    """Find data on the cluster from which a task's result is made, or the result itself."""
+    """Search a task and its ancestors for data already on the cluster, and return its future."""
     pending = [key]
-    # The nearest tasks are enough: data that is made from more was shuffled, and has no one place.
+    # Only the nearest ancestors are searched. Data with more ancestors than that has been shuffled,
+    # so no single worker holds its inputs.
     for _ in range(64):
         if not pending:
             return None
         key = pending.pop()
         if key in futures:
             return futures[key]
-        pending.extend(find_dependencies(graph, key))
+        pending.extend(get_task_dependencies(graph, key))
     return None
 
 
@@ -566,7 +578,11 @@ def join_graphs(
     keys: Iterable[Hashable],
     recipes: Mapping[Hashable, Mapping[Hashable, Any]],
 ) -> dict[Hashable, Any] | None:
-    """Join the tasks of this process with the scheduler's recipes; None if one is missing."""
+    """Build a self-contained graph for ``keys`` from the local graph and the scheduler's tasks.
+
+    ``recipes`` maps keys of persisted data to the graphs that compute them. Returns None if a
+    required task is in neither.
+    """
     joined: dict[Hashable, Any] = {}
     pending = list(keys)
     while pending:
@@ -577,7 +593,7 @@ def join_graphs(
             joined |= recipes[key]
         elif key in graph and not type(graph[key]).__module__.startswith("distributed"):
             joined[key] = graph[key]
-            pending.extend(find_dependencies(graph, key))
+            pending.extend(get_task_dependencies(graph, key))
         else:
             return None
     return joined

@@ -1,8 +1,8 @@
-"""Helpers for a Dask client: they find it, and wait for its cluster with a time limit.
+"""Helpers to get the current Dask client and to wait for its cluster with a timeout.
 
-They run coroutines in the client's event loop, in place of the client's own blocking calls. An
-exception of a blocking call stays alive in a cycle of frames, together with the futures in those
-frames, so data would stay on the cluster until the garbage collector runs.
+The helpers run coroutines in the client's event loop instead of using the client's blocking
+methods. An exception raised by a blocking method creates a reference cycle of stack frames, which
+keeps the futures in those frames, and hence their data, alive until the garbage collector runs.
 """
 
 from __future__ import annotations
@@ -20,28 +20,29 @@ from distributed import Client, Future, default_client, get_worker, wait
 
 T = TypeVar("T")
 
-# Errors of a scheduler that accepts no plugin, lacks a package or is gone, and of a closed client.
-REFUSALS = (ImportError, AttributeError, ValueError, TypeError, RuntimeError, OSError)
-# Seconds for which a client collects messages before it sends them. Dask's default is 0.01.
-_COLLECT_S = 0.001
+# Exceptions raised when the scheduler rejects plugins, lacks a package or is unreachable, or when
+# the client is closed.
+SCHEDULER_ERRORS = (ImportError, AttributeError, ValueError, TypeError, RuntimeError, OSError)
+# Interval at which the client batches outgoing messages, in seconds. Dask's default is 0.01.
+_BATCH_INTERVAL_S = 0.001
 
 
 @contextmanager
-def sending_promptly(client: Client) -> Iterator[None]:
-    """Let a client send its messages sooner, since each round waits for a few of them."""
+def shorten_batch_interval(client: Client) -> Iterator[None]:
+    """Shorten the client's message batching interval, which adds latency to every round."""
     stream: Any = client.scheduler_comm
-    usual_s = stream.interval
-    stream.interval = min(usual_s, _COLLECT_S)
+    original_s = stream.interval
+    stream.interval = min(original_s, _BATCH_INTERVAL_S)
     try:
         yield
     finally:
         # If several fits share the client, the one that changed the interval restores it.
-        if usual_s > _COLLECT_S:
-            stream.interval = usual_s
+        if original_s > _BATCH_INTERVAL_S:
+            stream.interval = original_s
 
 
 def current_client() -> Client | None:
-    """Return the client that Dask uses by default, if there is one."""
+    """Return Dask's default client, or None if there is none."""
     try:
         client: Client = default_client()
     except ValueError:
@@ -59,21 +60,21 @@ def is_in_task() -> bool:
 
 
 def worker_folder() -> Path:
-    """Return the folder of the worker that runs this task; an empty path outside of tasks."""
+    """Return the local directory of the current worker, or an empty path outside a task."""
     return Path(get_worker().local_directory) if is_in_task() else Path()
 
 
 def import_on_scheduler(client: Client, module: str) -> Any:
-    """Import a module in a thread of the scheduler.
+    """Import a module on the scheduler, in a background thread.
 
-    Otherwise unpickling what needs it blocks the scheduler's event loop for seconds. In the
-    client's own event loop, the result has to be awaited.
+    Otherwise the import would happen during unpickling and block the scheduler's event loop for
+    seconds. When this is called from the client's event loop, the result must be awaited.
     """
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
 
 
 def in_loop(client: Client, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
-    """Start a coroutine in the client's loop."""
+    """Schedule a coroutine on the client's event loop and return its future."""
     loop: Any = client.loop
     return asyncio.run_coroutine_threadsafe(coroutine, loop.asyncio_loop)
 
@@ -84,7 +85,7 @@ def is_connected(client: Client) -> bool:
 
 
 def require_connection(client: Client) -> None:
-    """Raise an error if a client is not connected; Dask would wait for a scheduler forever."""
+    """Raise an error if the client is disconnected, since Dask would otherwise wait forever."""
     if not is_connected(client):
         raise ConnectionError(f"Client is {client.status}, and has no connection to a scheduler")
 
@@ -92,19 +93,19 @@ def require_connection(client: Client) -> None:
 async def wait_in_loop(
     client: Client, futures: Collection[Future[Any]], timeout_s: float | None = None
 ) -> None:
-    """Wait for futures of a client, in its loop; see `distributed.wait` for the exceptions."""
-    # Dask would wait by the default client, which may be one of another cluster.
+    """Await futures in the client's event loop. Raises the same errors as `distributed.wait`."""
+    # `wait` uses the default client, which may be connected to a different cluster.
     with client.as_current():
         waiting = wait(list(futures), timeout=timeout_s)
     await waiting
 
 
-def settle(client: Client, futures: Collection[Future[Any]], timeout_s: float) -> None:
-    """Wait until futures finish, fail or are cancelled, or until the time is over."""
+def wait_for_futures(client: Client, futures: Collection[Future[Any]], timeout_s: float) -> None:
+    """Wait until the futures have finished, failed or been cancelled, or the timeout expires."""
 
-    async def wait_for_futures() -> None:
+    async def wait_quietly() -> None:
         with suppress(TimeoutError, CancelledError):
             await wait_in_loop(client, futures, timeout_s)
 
     if futures:
-        in_loop(client, wait_for_futures()).result()
+        in_loop(client, wait_quietly()).result()

@@ -1,4 +1,4 @@
-"""Runs fits on a Dask cluster."""
+"""The executor that runs fits on a Dask cluster."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from distributed.utils import get_ip
 from dask_dml._asynchronous.runner import ClusterNetwork
 from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
-from dask_dml._distributed.block_manager import Blocks, Holders, TaskRecord
-from dask_dml._distributed.client import sending_promptly
+from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
+from dask_dml._distributed.client import shorten_batch_interval
 from dask_dml._distributed.faults.monitor_client import FaultLog, MonitorClient
 from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.load_balancer import (
-    MOST_SHARDS,
+    MAX_SHARDS,
     USUAL_ROUNDS,
     WorkerSpeeds,
     assign_blocks,
@@ -32,56 +32,57 @@ from dask_dml._distributed.load_balancer import (
 )
 from dask_dml._distributed.retries import straggler_limit_s
 from dask_dml._distributed.round import ClusterRound, Shard
-from dask_dml._distributed.rpc import Answer, Calls
+from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import TaskSubmitter, new_run_id
-from dask_dml._distributed.vertical import ColumnPartBlocks
+from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry, address_of, claim_cluster
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import (
     Block,
+    ChainQuery,
     Executor,
-    PassedState,
     Query,
     RoundResult,
     Step,
     Stopwatch,
-    Summed,
+    Summable,
     check_aggregate,
 )
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, DaskDMLError
 
-A = TypeVar("A", bound=Summed)
+A = TypeVar("A", bound=Summable)
 S = TypeVar("S")
 
-# Share of the workers' memory that blocks may fill. Dask spills to disk above 0.6.
-RESIDENT_SHARE = 0.5
-# Memory of a worker process with this package and its compiled kernels.
+# Fraction of worker memory available for resident blocks. Dask spills to disk above 0.6.
+RESIDENT_FRACTION = 0.5
+# Baseline memory of a worker process that has loaded this package and its compiled kernels.
 _PROCESS_BYTES = 450_000_000
-# Copies of a part of a table while it is read: the file's, the frame's and the encoded one.
+# While a table partition is read, it exists three times: as file content, as a dataframe and in
+# encoded form.
 _COPIES_READ = 3
-# Larger sums than this are added up by workers if there are more than a few of them.
+# Results larger than this are summed on the workers if there are more than `_FEW_SHARDS` shards.
 _LARGE_BYTES = 4 * 1024 * 1024
 _FEW_SHARDS = 2
-# Fewest rounds in which a state passes through all blocks: more cost time, and with fewer of them a
-# lost worker costs more.
+# `chain` splits its pass over the blocks into at least this many rounds. More rounds add overhead,
+# while fewer rounds mean more repeated work when a worker is lost.
 _CHAIN_ROUNDS = 16
-# Seconds for which a list of workers is good while the monitor reports nothing.
+# Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
-# Each shard of column parts sends a gradient, besides its scores. So a worker has at most one shard
-# for this many rows of the data per column.
+# With vertical partitioning, every shard sends a full gradient in addition to its scores. To limit
+# that traffic, a worker gets at most n_rows / (_GRADIENT_ROWS * n_columns) shards.
 _GRADIENT_ROWS = 5
 
 
 class ClusterExecutor(Executor):
-    """Evaluates blocks on a Dask cluster.
+    """Evaluates queries on a Dask cluster.
 
-    - ``client``: synchronous. The executor waits for workers that are starting.
-    - ``run_id``: a part of the keys of all tasks.
-    - ``policy``: handling of workers that fall silent, die or leave.
-    - ``expected_rounds``: blocks move only if that pays off within them.
+    - ``client``: a synchronous client. The executor waits for workers that are still starting.
+    - ``run_id``: included in the key of every task.
+    - ``policy``: how to handle workers that stop responding, die or leave.
+    - ``expected_rounds``: blocks are only moved if the move pays off within this many rounds.
 
-    `WorkerRegistry` names the errors if the cluster has no such workers.
+    See `WorkerRegistry` for the errors raised if the cluster has no suitable workers.
     """
 
     def __init__(
@@ -100,59 +101,61 @@ class ClusterExecutor(Executor):
         self._is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
         self._column_block_nbytes = [max(nbytes, 1.0) for nbytes in source.column_block_nbytes]
-        # Column blocks of each owner; an empty name stands for data without an owner.
+        # Column blocks by party. The empty name stands for data that belongs to no party.
         self._blocks_of: dict[str, list[int]] = {}
         for number in range(len(self._column_block_nbytes)):
-            self._blocks_of.setdefault(self._columns.owner(number), []).append(number)
+            self._blocks_of.setdefault(self._columns.party(number), []).append(number)
         self._speeds = WorkerSpeeds(self._column_block_nbytes, expected_rounds)
-        # Seconds of earlier rounds, and bytes of their last sum, by the label of the query.
+        # Durations of earlier rounds, and the size of the latest result, by query label.
         self._rounds_s: dict[str, list[float]] = {}
         self._n_rounds_so_far = 0
-        self._answer_nbytes: dict[str, int] = {}
-        # For each BLAS library, a worker that uses it.
+        self._result_nbytes: dict[str, int] = {}
+        # Maps each BLAS library seen so far to one of the workers that use it.
         self._blas_users: dict[str, str] = {}
         with ExitStack() as opened:
             opened.enter_context(claim_cluster(client))
-            owners = list(filter(None, self._blocks_of))
+            parties = list(filter(None, self._blocks_of))
             self.workers = WorkerRegistry(
-                client, self.policy.wait_for_workers_s, owners, sum(self.block_nbytes)
+                client, self.policy.wait_for_workers_s, parties, sum(self.block_nbytes)
             )
-            self._unable = self.workers.paused
+            self._unavailable = self.workers.paused
             self.is_resident = self._fits_in_memory()
-            opened.enter_context(sending_promptly(client))
+            opened.enter_context(shorten_batch_interval(client))
             restriction = self.workers.restriction
             self.monitor = MonitorClient(client, self.policy, self.run_id, restriction)
             opened.callback(self.monitor.close)
             self.log = FaultLog(self.monitor, self.run_id)
             self.tasks = TaskSubmitter(client, restriction, self.run_id)
-            self.blocks = (ColumnPartBlocks if self._columns.n_parts > 1 else Blocks)(self)
+            self.blocks = (VerticalBlockManager if self._columns.n_parts > 1 else BlockManager)(
+                self
+            )
             opened.callback(self.blocks.release)
-            # The blocks, if their columns lie in several places.
-            self.parts = self.blocks if isinstance(self.blocks, ColumnPartBlocks) else None
-            self._calls = Calls(client, self.monitor, self.run_id, len(self.block_nbytes))
-            opened.callback(self._calls.close)
+            # The same object as `blocks` if the data is partitioned vertically, otherwise None.
+            self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
+            self._rpc = RPCClient(client, self.monitor, self.run_id, len(self.block_nbytes))
+            opened.callback(self._rpc.close)
             self.blocks.load()
             self._opened = opened.pop_all()
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
-        """Ask all blocks, add up the answers, and adapt to changes among the workers."""
+        """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
         watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
-        shards = self._cut_shards(1 if query.is_joint or query.is_bulky else MOST_SHARDS)
+        shards = self._cut_shards(1 if query.is_collective or query.is_bulky else MAX_SHARDS)
         is_large = (
             self.parts is None
             and len(shards) > _FEW_SHARDS
-            and (self._answer_nbytes.get(kind) or query.answer_nbytes) > _LARGE_BYTES
+            and (self._result_nbytes.get(kind) or query.result_nbytes) > _LARGE_BYTES
         )
         with self._open_round(query, round, is_large) as round_:
-            round_.run(shards, self._prepare_call(query, shards))
-            busy_s = self._learn_speeds(round_)
+            round_.run(shards, self._prepare_rpc(query, shards))
+            busy_s = self._update_speeds(round_)
             self._compare_blas(round_.records)
             seconds = watch.seconds
             faults = self._redistribute(seconds, kind, round_)
         if self.blocks.placed != placed:
             self._speeds.note_move()
         total = round_.total.value
-        self._answer_nbytes[kind] = 0 if query.is_bulky else total.nbytes
+        self._result_nbytes[kind] = 0 if query.is_bulky else total.nbytes
         return RoundResult(
             query.finish(total),
             seconds,
@@ -167,7 +170,7 @@ class ClusterExecutor(Executor):
     def _open_round(
         self, query: Query[A], number: int, is_large: bool = False
     ) -> Iterator[ClusterRound[A]]:
-        """Open a round, and explain its errors."""
+        """Open a round, and wrap unexpected exceptions in a `FitError` that identifies it."""
         check_aggregate(query, self.source)
         round_ = ClusterRound[A](self, query, self._n_rounds_so_far, number, is_large)
         self._n_rounds_so_far += 1
@@ -184,39 +187,39 @@ class ClusterExecutor(Executor):
         self.blocks.derive(step)
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        """Pass a state from block to block, in rounds of neighbouring blocks of one worker.
+        """Pass a state through all blocks in order, one round per run of blocks on a worker.
 
-        It travels from worker to worker. The last state of each worker stays, so that Dask repeats
-        few blocks if another one is lost.
+        The state moves directly between workers. Each worker keeps its latest state, so that Dask
+        only has to repeat a few blocks if a worker is lost.
         """
         passed: Any = state
-        kept: dict[str, Any] = {}
+        latest_states: dict[str, Any] = {}
         n_blocks, start, number = len(self.block_nbytes), 0, 0
         try:
             while start < n_blocks:
                 placed, stop = self.blocks.placed, start + 1
-                worker, most = placed[start], start + max(n_blocks // _CHAIN_ROUNDS, 1)
-                while stop < min(most, n_blocks) and placed[stop] == worker:
+                worker, max_stop = placed[start], start + max(n_blocks // _CHAIN_ROUNDS, 1)
+                while stop < min(max_stop, n_blocks) and placed[stop] == worker:
                     stop += 1
                 watch = Stopwatch()
-                with self._open_round(PassedState(function, passed), number) as round_:
+                with self._open_round(ChainQuery(function, passed), number) as round_:
                     round_.run([(worker, tuple(range(start, stop)))])
-                    passed = kept[worker] = round_.answer
+                    passed = latest_states[worker] = round_.remote_result
                     self._redistribute(watch.seconds, "chain", round_)
                 start, number = stop, number + 1
             last: S = passed.result()
             return last
         finally:
-            for future in kept.values():
+            for future in latest_states.values():
                 future.release()
 
     @contextmanager
     def open_network(self, transport: str) -> Iterator[ClusterNetwork]:
-        """Open the network of members that train together, one for each thread of the workers."""
+        """Open the network for asynchronous or peer-to-peer training: one peer per thread."""
         if not self.monitor.is_watching:
             raise ClusterError(
-                "a fit out of step needs the fault monitor on the scheduler, which knows its "
-                "workers: have the scheduler run dask_dml, with FaultPolicy(monitor=True)"
+                "asynchronous training needs the fault monitor on the scheduler to keep track of "
+                "its workers: install dask_dml on the scheduler and use FaultPolicy(monitor=True)"
             )
         phase, key = self._n_rounds_so_far, secrets.token_bytes(32)
         scheduler = get_address_host(address_of(self.client))
@@ -227,7 +230,7 @@ class ClusterExecutor(Executor):
         self.monitor.publish(event)
 
     def close(self) -> None:
-        """Release everything that this run holds on the cluster; data that others hold stays."""
+        """Release this run's resources on the cluster. Data referenced elsewhere is unaffected."""
         self._opened.close()
 
     # -- which worker gets which block ------------------------------------------------------
@@ -235,100 +238,108 @@ class ClusterExecutor(Executor):
     def _fits_in_memory(self) -> bool:
         if self._is_on_cluster:
             return True
-        room_bytes = self._find_room()
-        for owner, blocks in self._blocks_of.items():
+        room_bytes = self._compute_memory_budgets()
+        for party, blocks in self._blocks_of.items():
             nbytes = sum(self._column_block_nbytes[block] for block in blocks)
-            have = sum(room_bytes.get(worker, 0.0) for worker in self.workers.workers_of(owner))
-            if nbytes <= have:
+            available = sum(
+                room_bytes.get(worker, 0.0) for worker in self.workers.workers_of(party)
+            )
+            if nbytes <= available:
                 continue
             if isinstance(self.source, ArraySource):
                 raise ClusterError(
-                    f"X has {nbytes / 1e9:.3g} GB in this process, and blocks may take "
-                    f"{have / 1e9:.3g} GB of the workers' memory: write it with "
-                    "dask_dml.write_dataset and fit the dataset, which is read in parts, or fit "
-                    "here with Runtime(client='local')"
+                    f"X has {nbytes / 1e9:.3g} GB in this process, but only {available / 1e9:.3g} "
+                    "GB of the workers' memory is available for blocks: write it with "
+                    "dask_dml.write_dataset and fit on the dataset, which is read in parts, or fit "
+                    "locally with Runtime(client='local')"
                 )
             return False
         return True
 
-    def _find_room(self) -> dict[str, float]:
-        """Return each worker's bytes for resident blocks: at least 1, infinite without a limit."""
-        # Parts of a table are larger than its blocks, and take more while they are read.
+    def _compute_memory_budgets(self) -> dict[str, float]:
+        """Return each worker's byte budget for resident blocks: at least 1, or inf if unlimited."""
+        # A table partition is larger than its encoded block, and needs extra memory while read.
         read_nbytes = 0.0 if self._is_on_cluster else self.source.read_nbytes
         in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
         return {
-            worker: max(min(RESIDENT_SHARE * limit, limit - in_use), 1.0) if limit else math.inf
+            worker: max(min(RESIDENT_FRACTION * limit, limit - in_use), 1.0) if limit else math.inf
             for worker, limit in self.workers.memory_limits().items()
         }
 
     def memory_for_blocks(self, read_nbytes: float) -> dict[str, float]:
-        """Memory of each worker for blocks that stay, if not all blocks can stay.
+        """Return each worker's byte budget for resident blocks when the rest are streamed.
 
-        `read_nbytes` is the size of the largest read.
+        ``read_nbytes`` is the size of the largest single read.
         """
-        # Blocks that are read ahead exist twice, raw and encoded, and freed memory returns late.
+        # The factor 2 is there because a prefetched block exists in both raw and encoded form, and
+        # freed memory is not returned to the system immediately.
         in_use = 2 * (READ_AHEAD + 1) * read_nbytes
         return {
-            worker: max(RESIDENT_SHARE * (limit - _PROCESS_BYTES) - threads * in_use, 0.0)
+            worker: max(RESIDENT_FRACTION * (limit - _PROCESS_BYTES) - threads * in_use, 0.0)
             for worker, limit in self.workers.memory_limits().items()
             if (threads := self.workers.threads.get(worker))
         }
 
-    def _able(self) -> dict[str, int]:
-        """Threads of the workers that are not in `_unable`; if none is left, of all."""
+    def _available_threads(self) -> dict[str, int]:
+        """Return the thread count of each available worker, or of all if none is available."""
         threads = self.workers.threads
-        return {w: n for w, n in threads.items() if w not in self._unable} or threads
+        return {w: n for w, n in threads.items() if w not in self._unavailable} or threads
 
     def choose_workers(self, holders: Holders) -> dict[int, str]:
         """Choose a worker for each column block, given the workers that hold it."""
-        capacity = self._speeds.capacity(self._able(), self.blocks.placed)
+        capacity = self._speeds.capacity(self._available_threads(), self.blocks.placed)
         worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
-        room_bytes = self._find_room() if self.is_resident else {}
+        room_bytes = self._compute_memory_budgets() if self.is_resident else {}
         placed: dict[int, str] = {}
-        for owner, blocks in self._blocks_of.items():
-            allowed = self.workers.workers_of(owner) if owner else capacity
-            theirs = {worker: capacity.get(worker, 1.0) for worker in allowed}
-            if not theirs:
-                # The owner's workers are gone for now, and nobody else may have the blocks.
+        for party, blocks in self._blocks_of.items():
+            allowed = self.workers.workers_of(party) if party else capacity
+            party_capacity = {worker: capacity.get(worker, 1.0) for worker in allowed}
+            if not party_capacity:
+                # The party has no workers at the moment, and no one else may hold its blocks.
                 placed |= {block: self.blocks.placed[block] for block in blocks}
                 continue
             nbytes = [self._column_block_nbytes[block] for block in blocks]
             held = {n: holders[block] for n, block in enumerate(blocks) if block in holders}
-            found = assign_blocks(nbytes, theirs, held, worth)
-            loads = count_loads(found, nbytes)
-            if room_bytes.keys() >= theirs.keys() and any(loads[w] > room_bytes[w] for w in loads):
-                found = assign_blocks(nbytes, limit_capacity(theirs, room_bytes, sum(nbytes)), held)
-            placed |= {blocks[number]: worker for number, worker in found.items()}
+            assignment = assign_blocks(nbytes, party_capacity, held, worth)
+            loads = count_loads(assignment, nbytes)
+            if room_bytes.keys() >= party_capacity.keys() and any(
+                loads[w] > room_bytes[w] for w in loads
+            ):
+                assignment = assign_blocks(
+                    nbytes, limit_capacity(party_capacity, room_bytes, sum(nbytes)), held
+                )
+            placed |= {blocks[number]: worker for number, worker in assignment.items()}
         return placed
 
-    def _is_even(self) -> bool:
-        """Whether blocks are shared as evenly as pays off."""
+    def _is_balanced(self) -> bool:
+        """Whether the load is balanced well enough that moving blocks would not pay off."""
         placed = self.blocks.placed
         holders = {block: (worker,) for block, worker in placed.items()}
-        is_uneven = self._speeds.is_uneven(self._able(), placed)
+        is_uneven = self._speeds.is_uneven(self._available_threads(), placed)
         return not is_uneven or self.choose_workers(holders) == placed
 
-    def _cut_shards(self, most_a_thread: int) -> list[Shard]:
-        """Cut the blocks of each worker into the shards of the next round.
+    def _cut_shards(self, max_per_thread: int) -> list[Shard]:
+        """Group each worker's blocks into shards for the next round.
 
-        If rows are split by columns, a block is in a shard of the worker that has its target.
+        With vertical partitioning, a block is assigned to the worker that holds its target.
         """
         columns, placed = self._columns, self.blocks.placed
         limits = self.workers.memory_limits() if self.is_resident else None
-        counts = self._speeds.shards(self.workers.threads, placed, most_a_thread, limits)
+        counts = self._speeds.shards(self.workers.threads, placed, max_per_thread, limits)
         if self.parts is not None:
-            most = max(sum(self.source.row_chunks) // (_GRADIENT_ROWS * columns.edges[-1]), 1)
-            counts = {worker: min(n_shards, most) for worker, n_shards in counts.items()}
-        # A worker of two owners has shards of each: if it dies, no other may have both.
+            max_shards = max(sum(self.source.row_chunks) // (_GRADIENT_ROWS * columns.edges[-1]), 1)
+            counts = {worker: min(n_shards, max_shards) for worker, n_shards in counts.items()}
+        # A worker that serves two parties gets separate shards for each, because if it dies, there
+        # may be no other worker that is allowed to hold the data of both.
         groups = self._blocks_of.values() if self.parts is None else [range(len(self.block_nbytes))]
         shards: list[Shard] = []
         for blocks in groups:
-            at = {block: placed[columns.in_block(block)[columns.of_target]] for block in blocks}
+            at = {block: placed[columns.in_block(block)[columns.target_part]] for block in blocks}
             shards += cut_shards(at, self.block_nbytes, counts, self.blocks.read_with_previous)
         return shards
 
-    def _learn_speeds(self, round_: ClusterRound[Any]) -> dict[str, float]:
-        """Learn from a round how fast workers are; return the computing time of each."""
+    def _update_speeds(self, round_: ClusterRound[Any]) -> dict[str, float]:
+        """Update the worker speed estimates from a round, and return each one's compute time."""
         busy_s: dict[str, float] = {}
         done: dict[str, float] = {}
         for record in round_.records:
@@ -337,88 +348,93 @@ class ClusterExecutor(Executor):
             nbytes = sum(self._column_block_nbytes[block] for block in record.column_blocks)
             done[worker] = done.get(worker, 0.0) + nbytes
         threads = self.workers.threads
-        # A worker that has only evaluated targets has no bytes, and shows no speed.
+        # A worker that only evaluated targets processed no feature bytes, so its speed is unknown.
         measured = {w: nbytes / max(busy_s[w], 1e-9) for w, nbytes in done.items() if nbytes}
         thread_s = {worker: busy / threads.get(worker, 1) for worker, busy in busy_s.items()}
         self._speeds.learn(measured, round_.overtaken, threads, max(thread_s.values(), default=0.0))
         return thread_s
 
-    def _prepare_call(
+    def _prepare_rpc(
         self, query: Query[Any], shards: Sequence[Shard]
-    ) -> Callable[[], Answer] | None:
-        """Prepare a call that runs the round without tasks, if it is short enough for that."""
+    ) -> Callable[[], RPCResult] | None:
+        """Return a function that runs the round by RPC, or None if the round needs tasks."""
         times_s = self._rounds_s.get(query.label)
         is_whole = self.is_resident and self.parts is None
-        if not times_s or not is_whole or query.is_joint:
+        if not times_s or not is_whole or query.is_collective:
             return None
-        usual_s, brief = statistics.median_low(times_s[-3:]), query.brief
-        if not self._calls.is_suitable(brief.nbytes, self._answer_nbytes[query.label], usual_s):
+        usual_s, brief = statistics.median_low(times_s[-3:]), query.delta
+        if not self._rpc.is_suitable(brief.nbytes, self._result_nbytes[query.label], usual_s):
             return None
         limit_s = straggler_limit_s(usual_s, self.policy.speculation_factor)
         is_direct = self.workers.are_on_this_machine
-        return partial(self._calls.call, brief, limit_s, shards, self.blocks.keys(), is_direct)
+        return partial(self._rpc.call, brief, limit_s, shards, self.blocks.keys(), is_direct)
 
     def _compare_blas(self, records: Iterable[TaskRecord]) -> None:
-        """Report once if workers use different BLAS libraries: last bits of sums then differ."""
+        """Report once if workers use different BLAS libraries, which breaks determinism."""
         known = self._blas_users
         self._blas_users = {each.blas: each.worker for each in records if each.blas} | known
         if len(self._blas_users) > 1 >= len(known):
-            found = "; ".join(f"{blas} on {at}" for blas, at in sorted(self._blas_users.items()))
+            evidence = "; ".join(f"{blas} on {at}" for blas, at in sorted(self._blas_users.items()))
             action = (
-                "none: the last digits of this fit depend on who sums what; start all workers "
-                "with the same OPENBLAS_CORETYPE in their environment"
+                "none: the last digits of this fit depend on which worker sums which block; start "
+                "all workers with the same OPENBLAS_CORETYPE in their environment"
             )
-            self.log.report("blas-differs", "", found, action)
+            self.log.report("blas-differs", "", evidence, action)
 
     def _redistribute(
         self, seconds: float, kind: str, round_: ClusterRound[Any]
     ) -> tuple[FaultEvent, ...]:
-        """Redistribute the blocks if workers left, joined, fell silent or became slow.
+        """Reassign blocks if workers have left, joined, stopped responding or slowed down.
 
-        Returns the fault events since the last round.
+        Returns the fault events that occurred since the previous round.
         """
         earlier = self._rounds_s.setdefault(kind, [])
-        # Read this before events: a suspect that is seen here then has its event too.
+        # We read the suspects before the events, so that the log has an event for every suspect.
         unavailable = self.monitor.unavailable
         self.log.read_monitor()
-        # If others did the work of a worker, it may be gone, and its event still on the way.
-        is_usual = set(self.blocks.placed.values()) <= {each.worker for each in round_.records}
-        is_quiet = is_usual and self.monitor.is_watching and self.log.is_empty
-        now = self.workers.refresh(_REFRESH_S if is_quiet else 0.0)
-        unable = (unavailable | self.workers.paused) & now.keys()
+        # A worker whose blocks were evaluated by others may be dead even though its event has not
+        # arrived yet. In that case the cached list of workers cannot be trusted.
+        all_contributed = set(self.blocks.placed.values()) <= {
+            each.worker for each in round_.records
+        }
+        is_quiet = all_contributed and self.monitor.is_watching and self.log.is_empty
+        current = self.workers.refresh(_REFRESH_S if is_quiet else 0.0)
+        unusable = (unavailable | self.workers.paused) & current.keys()
         before = self.workers.threads
-        is_calm = now == before and unable == self._unable and self._is_even()
-        if not now or (is_calm and self.log.is_empty):
+        is_unchanged = current == before and unusable == self._unavailable and self._is_balanced()
+        if not current or (is_unchanged and self.log.is_empty):
             earlier.append(seconds)
             return self.log.take_events(0.0, self.workers.newcomers)
-        misfits = self.workers.admit(now)
-        arrived = (self.workers.threads.keys() | misfits.keys()) - before.keys()
-        gone = [worker for worker in before if worker not in now]
-        self._unable = frozenset(unable)
-        # Before blocks are moved, since what their workers took along is not known afterwards.
+        incompatible = self.workers.admit(current)
+        arrived = (self.workers.threads.keys() | incompatible.keys()) - before.keys()
+        gone = [worker for worker in before if worker not in current]
+        self._unavailable = frozenset(unusable)
+        # Departures are reported first, because moving blocks erases which ones a worker had.
         for worker in gone:
             self._report_departure(worker, round_)
         n_moved = 0
-        if not is_calm:
-            # Paused workers can still send their blocks to others, suspects may not be able to.
-            n_moved = self.blocks.place(unavailable & now.keys())
+        if not is_unchanged:
+            # Paused workers can still send their blocks to others, but suspects may be unable to.
+            n_moved = self.blocks.rebalance(unavailable & current.keys())
         if n_moved and not gone and not arrived:
-            names = ", ".join(sorted(unable)) or "none"
+            names = ", ".join(sorted(unusable)) or "none"
             evidence = f"loads were uneven, or workers were silent or paused: {names}"
-            self.log.report("blocks-placed", "", evidence, f"{n_moved} moved or made again")
+            self.log.report("blocks-placed", "", evidence, f"{n_moved} moved or recomputed")
         for worker in sorted(arrived):
             action = f"{self._count_blocks(worker)} blocks given to it ({n_moved} moved in all)"
-            if worker in misfits:
-                action = f"given nothing: its dask_dml is {misfits[worker]}, not {__version__}"
-            self.log.report_worker("worker-joined", worker, "new with the scheduler", action, 0)
+            if worker in incompatible:
+                action = f"given nothing: its dask_dml is {incompatible[worker]}, not {__version__}"
+            self.log.report_worker(
+                "worker-joined", worker, "registered with the scheduler", action, 0
+            )
         if earlier:
             extra_s = max(seconds - statistics.median(earlier), 0.0)
-        else:  # in the first round of its kind, others do the share of those that are gone
+        else:  # without earlier timings, the delay is estimated from the fraction of workers lost
             extra_s = seconds * len(gone) / max(len(before), 1)
         return self.log.take_events(extra_s, self.workers.newcomers)
 
     def _count_blocks(self, worker: str) -> int:
-        """Count the blocks of which a worker has at least some columns."""
+        """Count the blocks for which a worker holds at least one column block."""
         placed = self.blocks.placed.items()
         return len({self._columns.block(block) for block, at in placed if at == worker})
 
@@ -429,16 +445,16 @@ class ClusterExecutor(Executor):
             for _, event in self.client.get_events(worker)
             if isinstance(event, Mapping) and event.get("action") == "remove-worker"
         ]
-        kind, evidence = "worker-lost", "not among the scheduler's running workers any more"
+        kind, evidence = "worker-lost", "no longer among the scheduler's running workers"
         lost: set[int] = set()
         if removals:
             if removals[-1]["expected"]:
                 kind, evidence = "worker-left", "retired or closed on request"
             if self.is_resident:
-                lost = self.blocks.find_blocks(removals[-1]["lost-computed-tasks"])
+                lost = self.blocks.get_blocks_by_keys(removals[-1]["lost-computed-tasks"])
             else:
-                lost = round_.find_blocks(removals[-1]["processing-tasks"])
+                lost = round_.get_blocks_by_keys(removals[-1]["processing-tasks"])
         n_blocks = self._count_blocks(worker)
-        action = f"its {n_blocks} blocks placed anew" if n_blocks else "it had no blocks any more"
-        action += f"; workers now: {len(self._able())}"
+        action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
+        action += f"; workers now: {len(self._available_threads())}"
         self.log.report_worker(kind, worker, evidence, action, len(lost))

@@ -1,11 +1,11 @@
-"""Whether data moves before a fit: small data into this process, and columns into whole rows.
+"""Decides whether to move data before a fit: to the driver, or from column parts to whole rows.
 
-Messages to a cluster take some tenths of a second in any fit. A small problem is solved faster than
-that here. It keeps its blocks, so the results have the same bits.
+Communicating with a cluster adds a few tenths of a second to any fit, and a small problem is solved
+locally in less time. The data keeps its block boundaries, so the result is bit-for-bit identical.
 
-Most methods are fastest on whole rows, and Newton's method needs them, but joining columns that are
-in several parts moves the data once. If they stay apart, scores and residuals are sent in every
-round. The sizes of the data and the workers' memory decide which costs less.
+Most solvers are fastest on whole rows, and Newton's method requires them. Joining vertically
+partitioned data into whole rows moves it once, whereas leaving it in place means sending scores and
+residuals in every round. The choice depends on the size of the data and on the workers' memory.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from dask_dml._data.block_source import (
     make_raw_block,
     slice_block,
 )
-from dask_dml._data.chunking import FEWEST_PARTS
-from dask_dml._data.compute import PATIENCE_S
-from dask_dml._distributed.client import current_client, in_loop, is_in_task, settle
+from dask_dml._data.chunking import MIN_PARTS
+from dask_dml._data.compute import WORKER_WAIT_S
+from dask_dml._distributed.client import current_client, in_loop, is_in_task, wait_for_futures
 from dask_dml._distributed.faults.policy import Restriction, annotations_of
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
@@ -41,19 +41,21 @@ from dask_dml.errors import IncompatibleError
 
 logger = logging.getLogger(__name__)
 
-# Largest data that is fetched, unless ``dml.small-bytes`` is set. A network of 1 Gb/s takes 0.07 s
-# for it, and a fit about as long.
+# Default of ``dml.small-bytes``, the size up to which data is fetched and fitted locally. Fetching
+# this much takes 0.07 s on a 1 Gb/s network, and fitting it takes about as long.
 _SMALL_BYTES = "8 MB"
-# Seconds that fetching may take. After that, the fit on the cluster deals with slow workers.
+# Timeout for fetching, in seconds. After it, the fit runs on the cluster, which tolerates slow
+# workers.
 _FETCH_S = 5.0
-# Usual number of rounds of a gradient method.
+# Typical number of rounds of a gradient-based solver.
 _ROUNDS = 50
-# Bytes that a row sends in a round: a score and a residual.
+# Bytes sent per row and round if columns stay partitioned: one score and one residual.
 _ROW_BYTES = 16
-# Share of the workers' memory that data may fill while it is joined.
-_RESIDENT_SHARE = 0.35
-# Share of a worker's memory for one row of blocks that is read at once. Others are read ahead.
-_READ_SHARE = 0.1
+# Fraction of worker memory that the data may occupy while its column parts are being joined.
+_RESIDENT_FRACTION = 0.35
+# Fraction of a worker's memory that one streamed block of whole rows may occupy. It is small
+# because further blocks are prefetched at the same time.
+_READ_FRACTION = 0.1
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,16 +68,16 @@ class FetchedSource(WholeRows):
     block_nbytes: tuple[float, ...]
 
     def loaders(self) -> list[BlockLoader]:
-        """Return a function for each block that returns it."""
+        """Return one loader per block, which simply returns the block from memory."""
         return [partial(keep_value, block) for block in self.blocks]
 
 
 def load_into_this_process(source: Source) -> Source | None:
-    """Load the rows of a small problem into this process, if the fit would go to a cluster.
+    """Load a small dataset into this process, so that the fit can skip the cluster.
 
-    Returns None if there is no cluster, if the data is large, has owners or is in several column
-    parts, if `dask.annotate` chooses workers for the fit or the data, or if fetching the data
-    fails.
+    Returns None if there is no cluster, if the data is large, belongs to parties or is partitioned
+    vertically, if `dask.annotate` restricts the fit or the data to certain workers, or if fetching
+    the data fails.
     """
     limit_bytes = read_setting("dml.small-bytes", _SMALL_BYTES, parse_bytes)
     client = None if is_in_task() else current_client()
@@ -93,12 +95,12 @@ def _fetch_source(source: DaskSource, client: Client) -> Source | None:
     chunks = source.chunks()
     futures = client.compute([part for chunk in chunks for part in chunk])
     try:
-        settle(client, futures, _FETCH_S)
+        wait_for_futures(client, futures, _FETCH_S)
         if any(future.status != "finished" for future in futures):
             raise TimeoutError
         values = in_loop(client, client.gather(futures, asynchronous=True)).result(_FETCH_S)
     except (TimeoutError, CancelledError, OSError):
-        # The fit on the cluster will meet the same problem, and report it.
+        # The fit on the cluster will run into the same problem and report it properly.
         logger.info("a small problem stays on the cluster: its rows could not be fetched")
         return None
     finally:
@@ -106,21 +108,21 @@ def _fetch_source(source: DaskSource, client: Client) -> Source | None:
             future.release()
     column = iter(values)
     fetched = [make_raw_block([next(column) for _ in chunk]) for chunk in chunks]
-    blocks = [slice_block(fetched[cut.chunk], cut.rows) for cut in source.cuts]
+    blocks = [slice_block(fetched[cut.chunk], cut.rows) for cut in source.chunk_slices]
     return FetchedSource(blocks, source.feature_names, source.row_chunks, source.block_nbytes)
 
 
 class Fleet(NamedTuple):
-    """The processes of a fit, and their smallest memory limit; infinite if there is none."""
+    """The number of workers and their smallest memory limit, which is inf if none has one."""
 
     n_workers: int
     memory_bytes: float
 
 
 class Arrangement(NamedTuple):
-    """Whether columns are joined into whole rows, and why.
+    """The decision whether to join column parts into whole rows, and the reason for it.
 
-    `is_recut` says whether row chunks are cut anew, as they are too few for all workers.
+    `is_recut` is true if the rows must be rechunked, as there are too few chunks for all workers.
     """
 
     is_together: bool
@@ -129,27 +131,28 @@ class Arrangement(NamedTuple):
 
 
 def describe_grid(source: DaskSource) -> str:
-    """Describe columns in several parts, for messages."""
+    """Describe the block grid of vertically partitioned data, for use in messages."""
     return f"a grid of {len(source.row_chunks)} x {source.columns.n_parts} blocks"
 
 
 def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
-    """Decide whether columns without owners are joined into whole rows.
+    """Decide whether to join column parts that belong to no party into whole rows.
 
-    ``needs_rows`` is the method that needs whole rows, for messages; empty if they are not needed.
+    ``needs_rows`` names the method that requires whole rows, for use in messages. It is empty if
+    whole rows are optional.
     """
-    shape, is_held = describe_grid(source), source.is_on_cluster
-    n_down, n_across = len(source.row_chunks), source.columns.n_parts
+    shape, is_persisted = describe_grid(source), source.is_on_cluster
+    n_row_chunks, n_column_parts = len(source.row_chunks), source.columns.n_parts
     nbytes, row_nbytes = sum(source.block_nbytes), max(source.block_nbytes)
-    is_read_at_once = row_nbytes <= _READ_SHARE * fleet.memory_bytes
-    is_recut = n_down < max(FEWEST_PARTS, fleet.n_workers)
-    is_shared = n_down >= fleet.n_workers and not is_held
-    fits = nbytes <= _RESIDENT_SHARE * fleet.n_workers * fleet.memory_bytes
-    if not (fits or (is_read_at_once and not is_held)):
+    can_stream = row_nbytes <= _READ_FRACTION * fleet.memory_bytes
+    is_recut = n_row_chunks < max(MIN_PARTS, fleet.n_workers)
+    is_read_in_parallel = n_row_chunks >= fleet.n_workers and not is_persisted
+    fits = nbytes <= _RESIDENT_FRACTION * fleet.n_workers * fleet.memory_bytes
+    if not (fits or (can_stream and not is_persisted)):
         if needs_rows:
             raise IncompatibleError(
-                f"{needs_rows} needs whole rows, and those of one row of {shape} are "
-                f"{row_nbytes / 1e9:.3g} GB where a worker has "
+                f"{needs_rows} needs whole rows, but one row of {shape} takes "
+                f"{row_nbytes / 1e9:.3g} GB and a worker has "
                 f"{fleet.memory_bytes / 1e9:.3g} GB: use solver='lbfgs', or repartition the "
                 "dataset into smaller row chunks with dataset.repartition(...)"
             )
@@ -157,10 +160,10 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     if needs_rows:
         why = f"{shape}: rows are brought together, as {needs_rows} needs"
         return Arrangement(True, fits and is_recut, why)
-    if is_shared and is_read_at_once:
+    if is_read_in_parallel and can_stream:
         return Arrangement(True, False, f"{shape} is read row by row, which moves nothing")
     moved = nbytes * (1.0 - 1.0 / fleet.n_workers)
-    parts = min(n_across, fleet.n_workers)
+    parts = min(n_column_parts, fleet.n_workers)
     sent = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (parts - 1)
     costs = (
         f"moving it sends {moved / 1e9:.2g} GB and {_ROUNDS} rounds of scores {sent / 1e9:.2g} GB"
@@ -170,8 +173,8 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     return Arrangement(is_together, is_recut, f"{shape}: {costs}, so {where}")
 
 
-def describe_fleet(client: Client | None, patience_s: float = PATIENCE_S) -> Fleet:
-    """Describe a cluster, waiting for its first worker, or this process without a client."""
+def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> Fleet:
+    """Describe the cluster once it has a worker, or this process if ``client`` is None."""
     if client is None:
         return Fleet(1, float(free_memory_bytes()))
     workers = WorkerRegistry(client, patience_s)

@@ -1,4 +1,4 @@
-"""Reads the data of each owner on the owner's workers only."""
+"""Access to federated data, in which each party's data is only read on that party's workers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from distributed import Client
 from distributed.diagnostics.plugin import SchedulerPlugin
 from distributed.scheduler import Scheduler
 
-from dask_dml._data.compute import PATIENCE_S, packed_function
+from dask_dml._data.compute import WORKER_WAIT_S, packed_function
 from dask_dml._data.dataset import Dataset, open_dataset
-from dask_dml._data.parties.federated_dataset import owned_workers
-from dask_dml._data.parties.join import Site
-from dask_dml._data.zarr.locations import find_place, is_process_local
-from dask_dml._distributed.client import REFUSALS
+from dask_dml._data.parties.federated_dataset import party_worker_addresses
+from dask_dml._data.parties.join import PartyReader
+from dask_dml._data.zarr.locations import is_process_local, resolve_location
+from dask_dml._distributed.client import SCHEDULER_ERRORS
 from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import DaskDMLError, StoreError
@@ -28,124 +28,125 @@ from dask_dml.errors import DaskDMLError, StoreError
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
-# Annotation of a task with the owner of its data.
+# Name of the task annotation that records which party owns the task's data.
 _ANNOTATION = "dml-owner"
 
 
-class OwnerTasks(SchedulerPlugin):
-    """Lets new workers run the tasks of their owners.
+class PartyTasksPlugin(SchedulerPlugin):
+    """A scheduler plugin that lets a party's new workers run the party's existing tasks.
 
-    Dask restricts tasks to addresses of workers, and a restarted worker has a new address.
+    Dask restricts tasks to worker addresses, and a restarted worker has a new address.
     """
 
     name = "dml-owners"
     idempotent = True
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
-        """Allow a new worker to run its owners' tasks; Dask then schedules these again."""
-        who = {address: state.identity() for address, state in scheduler.workers.items()}
+        """Add a new worker to the restrictions of its parties' tasks, so Dask can schedule them."""
+        identities = {address: state.identity() for address, state in scheduler.workers.items()}
 
         @functools.cache
-        def is_of(owner: str) -> bool:
-            return worker in owned_workers(owner, who)
+        def serves(party: str) -> bool:
+            return worker in party_worker_addresses(party, identities)
 
         for task in scheduler.tasks.values():
-            owner = (task.annotations or {}).get(_ANNOTATION)
-            if owner and task.worker_restrictions and is_of(owner):
+            party = (task.annotations or {}).get(_ANNOTATION)
+            if party and task.worker_restrictions and serves(party):
                 task.worker_restrictions.add(worker)
 
 
 def pinned_site(
-    names: Sequence[str], client: Client | None, patience_s: float = PATIENCE_S
-) -> Site:
-    """Return the place where the data of some owners may be read: this process without a client."""
+    names: Sequence[str], client: Client | None, patience_s: float = WORKER_WAIT_S
+) -> PartyReader:
+    """Return an accessor for the named parties' data: their workers, or else this process."""
     if client is None:
-        return Site(is_pinned=True)
-    return OwnedWorkers(client, names, patience_s)
+        return PartyReader(is_pinned=True)
+    return PartyWorkers(client, names, patience_s)
 
 
-class OwnedWorkers(Site):
-    """Reads the data of each owner on the owner's workers only.
+class PartyWorkers(PartyReader):
+    """Reads each party's data on that party's workers only.
 
-    Calls go straight to a worker. Dask might run a task on another one if the first one fails.
-    `WorkerRegistry` names the errors if an owner has no worker.
+    Functions are sent directly to a worker rather than submitted as tasks, because Dask might move
+    a task to another worker if the first one fails. See `WorkerRegistry` for the errors raised if a
+    party has no worker.
     """
 
     is_pinned = True
 
     def __init__(
-        self, client: Client, names: Sequence[str], patience_s: float = PATIENCE_S
+        self, client: Client, names: Sequence[str], patience_s: float = WORKER_WAIT_S
     ) -> None:
         self._client = client
         registry = WorkerRegistry(client, patience_s, names)
         self._workers = {name: registry.workers_of(name) for name in names}
 
-    def open(self, owner: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
-        """Open the store of an owner on each of its workers, and return it."""
-        if not isinstance(store, str) and is_process_local(find_place(store).store):
+    def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
+        """Open a party's store on each of the party's workers, and return the dataset."""
+        if not isinstance(store, str) and is_process_local(resolve_location(store).store):
             raise StoreError(
-                f"the store of owner {owner!r} is in the memory of this process, {store}, where "
-                f"its workers cannot read it: give a path or a URL that they reach"
+                f"the store of party {party!r} is in the memory of this process, {store}, where "
+                f"its workers cannot read it: pass a path or URL that they can reach"
             )
         opened, shown = {}, without_secrets(store)
         # A new worker may still be importing this package in another thread. Importing Zarr at the
-        # same time could get a module that is not complete, so this waits for that thread.
-        self._ask(self._workers[owner], pickle.loads, packed_function(int))
-        answers = self._ask(self._workers[owner], open_dataset, store, storage_options)
-        for address, answer in answers.items():
-            if not isinstance(answer, Dataset):
+        # same time could see a partially initialised module, so we first wait for that import.
+        self._run_on(self._workers[party], pickle.loads, packed_function(int))
+        results = self._run_on(self._workers[party], open_dataset, store, storage_options)
+        for address, result in results.items():
+            if not isinstance(result, Dataset):
                 raise StoreError(
-                    f"worker {address} of owner {owner!r} cannot read {shown}: {answer!r}. Give "
-                    "the store's path or URL as all workers of the owner reach it"
-                ) from answer
-            opened[address] = answer
+                    f"worker {address} of party {party!r} cannot read {shown}: {result!r}. Pass "
+                    "a path or URL at which all of the party's workers can reach the store"
+                ) from result
+            opened[address] = result
         (address, first), *others = opened.items()
         for other, dataset in others:
             if dataset.uid != first.uid:
                 raise StoreError(
-                    f"workers {address} and {other} of owner {owner!r} find different datasets at "
-                    f"{shown}: give a path or URL that is the same place for both"
+                    f"workers {address} and {other} of party {party!r} find different datasets at "
+                    f"{shown}: pass a path or URL that refers to the same location on both"
                 )
         return first
 
-    def run(self, owner: str, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Call a function on a worker of an owner.
+    def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
+        """Call a function on one of a party's workers.
 
-        Errors of this package that the function raises stay as they are.
+        A `DaskDMLError` is re-raised unchanged. Other exceptions are wrapped in a `StoreError`.
         """
-        worker = self._workers[owner][0]
-        answer = self._ask([worker], function, *arguments)[worker]
-        if isinstance(answer, DaskDMLError):
-            raise answer
-        if isinstance(answer, Exception):
+        worker = self._workers[party][0]
+        reply = self._run_on([worker], function, *arguments)[worker]
+        if isinstance(reply, DaskDMLError):
+            raise reply
+        if isinstance(reply, Exception):
             raise StoreError(
-                f"worker {worker} of owner {owner!r} could not read the owner's data: {answer!r}"
-            ) from answer
-        result: Result = answer
+                f"worker {worker} of party {party!r} could not read the party's data: {reply!r}"
+            ) from reply
+        result: Result = reply
         return result
 
-    def pin(self, owner: str, array: da.Array) -> da.Array:
-        """Compute an array on the workers of an owner, and keep it there.
+    def pin(self, party: str, array: da.Array) -> da.Array:
+        """Persist an array on a party's workers.
 
-        Its inputs are computed there too, unless they are on the cluster already. Without any of
-        these workers, Dask waits for one.
+        The array's inputs are computed there too, unless they are already on the cluster. If the
+        party currently has no worker, Dask waits for one.
         """
         try:
-            self._client.register_plugin(OwnerTasks(), name=OwnerTasks.name)
-        except REFUSALS as error:
-            logger.warning("new workers of owners cannot help to predict: %r", error)
-        with dask.annotate(**{_ANNOTATION: owner}):
-            made: da.Array = self._client.persist(
-                array, workers=self._workers[owner], allow_other_workers=False
+            self._client.register_plugin(PartyTasksPlugin(), name=PartyTasksPlugin.name)
+        except SCHEDULER_ERRORS as error:
+            logger.warning("a party's new workers will not be used for predictions: %r", error)
+        with dask.annotate(**{_ANNOTATION: party}):
+            persisted: da.Array = self._client.persist(
+                array, workers=self._workers[party], allow_other_workers=False
             )
-        return made
+        return persisted
 
-    def _ask(
+    def _run_on(
         self, workers: Sequence[str], function: Callable[..., Any], *arguments: Any
     ) -> Mapping[str, Any]:
-        """Call a function in a thread of some workers; return its result or exception for each."""
+        """Call a function in a thread on each worker, and return each result or exception."""
         with claim_cluster(self._client):
-            answers: Mapping[str, Any] = self._client.run(
+            results: Mapping[str, Any] = self._client.run(
                 asyncio.to_thread, function, *arguments, workers=list(workers), on_error="return"
             )
-        return answers
+        return results

@@ -1,28 +1,28 @@
-"""Decides what happens to the blocks of a worker that died, fell silent or is slow.
+"""Decides when to retry the blocks of a worker that is dead, unresponsive or slow.
 
-A round is cut into shards, which are groups of blocks. One worker attempts each shard.
-`RoundRecovery` asks for another attempt by another worker when
+A round is divided into shards, which are groups of blocks, and each shard is first attempted by one
+worker. `RoundRecovery` schedules another attempt on a different worker when
 
 - the first worker is suspect, paused or about to be lost;
 - the first worker is a straggler: three quarters of the round are done or a worker is idle, and the
-  shard has taken 1.5 times the median, plus the time that its blocks need to travel;
-- the worker died. `FaultPolicy.retries` limits these attempts.
+  shard has taken 1.5 times the median duration plus the time needed to transfer its blocks;
+- the first worker has died. `FaultPolicy.retries` limits the number of these attempts.
 
-The first result of a block counts; later ones are dropped. After the round,
-`ClusterExecutor._redistribute` gives the blocks of lost workers to others for good.
+The first result for a block is used, and later ones are discarded. After the round,
+`ClusterExecutor._redistribute` permanently reassigns the blocks of lost workers.
 
-A block may kill its workers, for example by using too much memory. To find it, a shard is split
-after two deaths, and each of its blocks is tried alone on an idle worker. A cluster may also lose
-workers for other reasons, so this waits until none has died for a moment. A block is poison if
-`FaultPolicy.poison_deaths` workers died under it one after the other, and the last one had nothing
-else to do and died while all others lived.
+A *poison block* kills any worker that evaluates it, for example by using too much memory. To
+identify it, a shard is split after two deaths, and each block is retried in isolation on an idle
+worker. Because workers may also die for unrelated reasons, these retries wait until no worker has
+died for a moment. A block is declared poison if `FaultPolicy.poison_deaths` workers died on it in
+succession, and the last of them was running nothing else and was the only worker to die.
 
-Members that train together need each other, so no block can be tried alone. Only their retries are
-limited.
+In a collective query, such as peer-to-peer training, the shards depend on each other, so blocks
+cannot be isolated. Only the retry limit applies there.
 
 References
 ----------
-Dean & Ghemawat 2004 (backup tasks); the thresholds are those of Spark's speculation.
+Dean & Ghemawat 2004 (backup tasks). The thresholds follow Spark's speculative execution.
 """
 
 from __future__ import annotations
@@ -35,55 +35,56 @@ from itertools import count, pairwise
 
 from dask_dml._distributed.faults.policy import FaultPolicy
 
-# Share of a round's data after which the tasks of stragglers are repeated.
+# Speculative copies of straggling tasks start once this fraction of a round's data is done.
 _QUORUM = 0.75
-# A task that is late by less than this is not worth a second one.
+# A task that is late by fewer seconds than this is not worth a speculative copy.
 _STRAGGLER_S = 0.5
-# Pause before a block is tried alone. Workers that die closer together may die of the same cause.
+# Delay before a block is retried in isolation. Deaths closer together may have a common cause.
 REST_S = 2.0
-# Deaths closer together than this count as one: Dask may have moved a task to a worker that had
-# just died too.
-AT_ONCE_S = 0.25
-# A failed task may be reported before the death that explains it. Wait this long for the death.
+# Deaths within this many seconds count as one, because Dask may have moved the task to a worker
+# that was already dead.
+_SIMULTANEOUS_S = 0.25
+# A task failure may be reported before the worker death that caused it, so retries wait this long.
 SETTLE_S = 0.1
-# A shard is split after this many deaths, or earlier if fewer make a block poison.
+# A shard is split after this many deaths, or sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
 
-# Number of the shard, and number of the attempt.
+# A shard number and an attempt number.
 AttemptKey = tuple[int, int]
 
 
 @dataclass(slots=True)
 class Attempt:
-    """One attempt of a shard, which `worker` has now: Dask may move it."""
+    """One attempt to evaluate a shard. `worker` is its current worker, which Dask may change."""
 
     shard: int
     number: int
     blocks: tuple[int, ...]
     worker: str
     started_s: float
-    # Kind of the fault event that tells of it, and why it is needed; empty for the first attempt.
+    # The kind of fault event that reports this attempt, and the reason for the attempt. Both are
+    # empty for a shard's first attempt.
     kind: str = ""
     reason: str = ""
     ended_s: float = math.inf
 
     @property
     def key(self) -> AttemptKey:
-        """Shard and number, with which the key of the attempt's task ends."""
+        """The shard and attempt numbers, which form the end of the Dask task key."""
         return self.shard, self.number
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Stop the fit, because blocks are poison or have used up their retries."""
+    """The decision to stop the fit because a block is poison or has exhausted its retries."""
 
     kind: str  # kind of the fault event
     blocks: tuple[int, ...]
-    workers: tuple[str, ...]  # workers that died under a poison block, in order
+    workers: tuple[str, ...]  # workers that a poison block killed, in order
     reason: str
 
 
-# An attempt has to be submitted.
+# What the caller must do next: submit an attempt, or stop the fit.
 Action = Attempt | Stop
 
 
@@ -94,21 +95,21 @@ class _Shard:
     n_attempts: int = 0
     n_failed: int = 0
     failure: str = "its worker died"
-    rests_until_s: float = -math.inf
-    # Whether this is one block, for a worker that has nothing else.
-    is_alone: bool = False
-    # A worker that died while this shard was all it had.
-    proof: str = ""
-    # Whether a worker died with this shard and others, so that the cause is unknown.
+    not_before_s: float = -math.inf
+    # Whether this is a single block that must be retried in isolation, on an idle worker.
+    is_isolated: bool = False
+    # A worker that died while it was running only this shard, which incriminates the shard.
+    killed_worker: str = ""
+    # Whether a worker died while running this shard among others, so the culprit is unknown.
     is_in_doubt: bool = False
 
 
 class RoundRecovery:
-    """Decides which shards of one round are attempted again, when, and by which worker.
+    """Decides which shards of a round are retried, when, and on which worker.
 
-    ``bandwidth`` is in bytes per second at which a block travels to a second worker; infinite if no
-    block has to travel. ``is_joint`` says that shards need each other. ``attempts`` has all
-    attempts so far.
+    ``bandwidth`` is the rate, in bytes per second, at which a block is transferred to a second
+    worker, or inf if no transfer is needed. ``is_collective`` means that the shards depend on each
+    other. The attribute ``attempts`` holds all attempts so far.
     """
 
     def __init__(
@@ -116,18 +117,18 @@ class RoundRecovery:
         policy: FaultPolicy,
         block_nbytes: Sequence[float],
         bandwidth: float = math.inf,
-        is_joint: bool = False,
+        is_collective: bool = False,
     ) -> None:
         self.attempts: dict[AttemptKey, Attempt] = {}
         self._policy = policy
-        self._is_joint = is_joint
+        self._is_collective = is_collective
         self._bandwidth = bandwidth
         self._weights = [max(nbytes, 1.0) for nbytes in block_nbytes]
-        # Shards without a result; each block is in at most one.
+        # Shards that have no result yet. Each block belongs to at most one of them.
         self._open: dict[int, _Shard] = {}
         self._numbers = count()
         self._finished: dict[str, list[Attempt]] = {}
-        # Workers that died under each block, and the time of each death.
+        # The workers that died while evaluating each block, and the time at which each worker died.
         self._deaths: dict[int, set[str]] = {}
         self._died_s: dict[str, float] = {}
 
@@ -146,17 +147,17 @@ class RoundRecovery:
         """Attempts that are running or queued."""
         return {a.key: a for shard in self._open.values() for a in shard.live.values()}
 
-    def start(self, cut: Iterable[tuple[str, tuple[int, ...]]], now_s: float) -> list[Attempt]:
-        """Start the round with one attempt of each shard, a worker with its blocks."""
+    def start(self, shards: Iterable[tuple[str, tuple[int, ...]]], now_s: float) -> list[Attempt]:
+        """Create the first attempt for each shard, given as a worker and its blocks."""
         attempts = []
-        for worker, blocks in cut:
+        for worker, blocks in shards:
             number = next(self._numbers)
             self._open[number] = _Shard(blocks)
             attempts.append(self._add_attempt(number, worker, now_s))
         return attempts
 
     def record_result(self, key: AttemptKey, now_s: float) -> tuple[bool, list[AttemptKey]]:
-        """Record a result; return whether it counts, and the attempts that it makes useless."""
+        """Record a result. Return whether to use it, and the attempts that are now redundant."""
         shard = self._open.get(key[0])
         if shard is None or key[1] not in shard.live:
             return False, []
@@ -167,9 +168,10 @@ class RoundRecovery:
         return True, [other.key for other in shard.live.values()]
 
     def record_death(self, worker: str, keys: Collection[AttemptKey], now_s: float) -> None:
-        """Record that a worker died of an unknown cause, with the attempts that it had.
+        """Record that a worker died of an unknown cause while running the given attempts.
 
-        Deaths of workers without any also matter: they show that something else kills workers.
+        The death of a worker without attempts matters too: it shows that something other than a
+        block is killing workers.
         """
         self._died_s[worker] = now_s
         missing = set(self.missing)
@@ -181,14 +183,14 @@ class RoundRecovery:
             for block in attempt.blocks:
                 self._deaths.setdefault(block, set()).add(worker)
             shard = self._open.get(attempt.shard)
-            if shard is not None and shard.is_alone:
+            if shard is not None and shard.is_isolated:
                 if len(here) == 1:
-                    shard.proof = worker
+                    shard.killed_worker = worker
                 else:
                     shard.is_in_doubt = True
 
     def withdraw(self, attempt: Attempt) -> None:
-        """Forget an attempt that could not be submitted: it uses up no retry."""
+        """Forget an attempt that could not be submitted, without counting it as a retry."""
         shard = self._open[attempt.shard]
         del shard.live[attempt.number], self.attempts[attempt.key]
         shard.n_attempts -= 1
@@ -196,124 +198,130 @@ class RoundRecovery:
     def record_failure(
         self, key: AttemptKey, now_s: float, reason: str = "its worker died"
     ) -> None:
-        """Record that an attempt failed for a reason that another attempt may not have."""
+        """Record that an attempt failed for a possibly transient reason, so it can be retried."""
         shard = self._open.get(key[0])
         if shard is not None and shard.live.pop(key[1], None) is not None:
             shard.n_failed += 1
             shard.failure = reason
-            shard.rests_until_s = max(shard.rests_until_s, now_s + SETTLE_S)
+            shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
 
     def plan_attempts(
         self,
         now_s: float,
         threads: Mapping[str, int],
-        unable: Collection[str],
+        unavailable: Collection[str],
         computed: Collection[AttemptKey] = (),
     ) -> list[Action]:
-        """Decide which shards are attempted again now.
+        """Decide which shards to retry or duplicate now.
 
-        - ``threads``: threads of each worker that may be given work, including those that are
-          unable.
-        - ``unable``: workers that are suspect, paused or about to be lost. They are given work only
-          if there are no others.
-        - ``computed``: attempts whose result is on its way. A second attempt would not be faster.
+        - ``threads``: the thread count of each eligible worker, including unavailable ones.
+        - ``unavailable``: workers that are suspect, paused or about to be lost. They are only given
+          work if there are no other workers.
+        - ``computed``: attempts that have finished and whose result is being fetched. Duplicating
+          them would not save time.
         """
-        sound = {worker: n for worker, n in threads.items() if worker not in unable}
-        loads = _WorkerLoads(sound or threads)
+        healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
+        loads = _WorkerLoads(healthy or threads)
         for attempt in self.live.values():
-            is_alone = self._open[attempt.shard].is_alone
-            loads.add(attempt.worker, self._weigh(attempt.blocks), is_alone)
-        # Median seconds per byte; infinite while nothing is done.
+            is_isolated = self._open[attempt.shard].is_isolated
+            loads.add(attempt.worker, self._count_bytes(attempt.blocks), is_isolated)
+        # The median time per byte is infinite until the first shard has finished.
         unit_s = self._median_unit_s(threads)
-        is_late = self._weigh(self.missing) <= (1.0 - _QUORUM) * sum(self._weights)
+        is_late = self._count_bytes(self.missing) <= (1.0 - _QUORUM) * sum(self._weights)
         actions: list[Action] = []
         for number, shard in list(self._open.items()):
             if not shard.live:
                 actions += self._retry(number, now_s, loads)
                 continue
-            weight = self._weigh(shard.blocks)
-            at = {attempt.worker for attempt in shard.live.values()}
+            weight = self._count_bytes(shard.blocks)
+            workers = {attempt.worker for attempt in shard.live.values()}
             reason = ""
-            if at <= set(unable):
-                reason = f"{', '.join(sorted(at))} is suspect, paused or about to be lost"
-            elif len(shard.live) == 1 and not shard.is_alone:
+            if workers <= set(unavailable):
+                reason = f"{', '.join(sorted(workers))} is suspect, paused or about to be lost"
+            elif len(shard.live) == 1 and not shard.is_isolated:
                 (last,) = shard.live.values()
                 if last.key in computed:
                     continue
-                # A worker begins an attempt when it has finished the one before.
+                # Time spent queued behind the worker's previous attempt is not counted.
                 before = self._finished.get(last.worker, [])[-1:]
                 taken_s = now_s - max([last.started_s, *(attempt.ended_s for attempt in before)])
                 usual_s = unit_s * weight
-                # The blocks may have had to travel to the first worker, and would to the second.
+                # We allow for two transfers: one to the first worker and one to the second.
                 travel_s = 2.0 * weight / self._bandwidth
                 limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
                 if taken_s > limit_s and (is_late or loads.n_idle):
-                    reason = f"{taken_s:.2f} s where {usual_s:.2f} s are usual"
-            if reason and sound and (other := loads.find_least_busy(at)):
+                    reason = f"{taken_s:.2f} s instead of the usual {usual_s:.2f} s"
+            if reason and healthy and (other := loads.select_least_busy(workers)):
                 actions.append(self._add_attempt(number, other, now_s, "work-duplicated", reason))
-                loads.add(other, weight, shard.is_alone)
+                loads.add(other, weight, shard.is_isolated)
         return actions
 
     def _retry(self, number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
-        """Give a shard that no worker has any more to another one, unless it has to wait.
+        """Resubmit a shard that has no running attempt, unless it has to wait.
 
-        If it is poison or out of retries, the fit has to stop. After several deaths it is split.
+        Returns a `Stop` if the shard is poison or out of retries. After several worker deaths, the
+        shard is split into single blocks instead.
         """
         shard = self._open[number]
-        if shard.is_alone:
+        if shard.is_isolated:
             last_death_s = max(self._died_s.values(), default=-math.inf)
-            shard.rests_until_s = max(shard.rests_until_s, last_death_s + REST_S)
-        if now_s < shard.rests_until_s:
+            shard.not_before_s = max(shard.not_before_s, last_death_s + REST_S)
+        if now_s < shard.not_before_s:
             return []
         deaths = max((self._deaths.get(block, set()) for block in shard.blocks), key=len)
-        if (stop := self._find_end(shard, deaths)) is not None:
-            shard.rests_until_s = math.inf
+        if (stop := self._check_stop(shard, deaths)) is not None:
+            shard.not_before_s = math.inf
             return [stop]
         split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
-        if len(deaths) >= split_from and not (shard.is_alone or self._is_joint):
+        if len(deaths) >= split_from and not (shard.is_isolated or self._is_collective):
             del self._open[number]
-            # Their attempts are numbered on: Dask itself repeats those of number 0.
+            # The new shards inherit the attempt count, because Dask would retry an attempt numbered
+            # 0 by itself.
             for block in shard.blocks:
                 self._open[next(self._numbers)] = replace(
-                    shard, blocks=(block,), live={}, rests_until_s=now_s + REST_S, is_alone=True
+                    shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
                 )
             return []
-        if shard.is_alone:
-            # If the cause of a death is unknown, suspicious blocks are tried one by one.
-            alone = [s for s in self._open.values() if s.is_alone and s.live]
-            is_in_doubt = any(s.is_in_doubt for s in (shard, *alone))
-            if not loads.n_idle or (alone and is_in_doubt):
+        if shard.is_isolated:
+            # If it is unclear which block caused a death, the candidates run one at a time.
+            isolated = [s for s in self._open.values() if s.is_isolated and s.live]
+            is_in_doubt = any(s.is_in_doubt for s in (shard, *isolated))
+            if not loads.n_idle or (isolated and is_in_doubt):
                 return []
-        if not (worker := loads.find_least_busy(())):
+        if not (worker := loads.select_least_busy(())):
             return []
-        loads.add(worker, self._weigh(shard.blocks), shard.is_alone)
+        loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
         reason = f"attempt {shard.n_attempts + 1}: {shard.failure}"
         return [self._add_attempt(number, worker, now_s, "work-resubmitted", reason)]
 
-    def _find_end(self, shard: _Shard, deaths: Collection[str]) -> Stop | None:
-        """Say why the fit has to stop, if it has to; a suspicious shard is then tried alone."""
+    def _check_stop(self, shard: _Shard, deaths: Collection[str]) -> Stop | None:
+        """Return a `Stop` if the shard is poison or out of retries, and None otherwise.
+
+        If another worker died at about the same time, the evidence against the shard is discarded,
+        and the shard is marked to run while no other suspicious block does.
+        """
         blocks, n_blocks = shard.blocks, len(self._weights)
         workers = tuple(sorted(deaths, key=self._died_s.__getitem__))
         times_s = [self._died_s[worker] for worker in workers]
         # Workers that died at the same time count once.
-        n_deaths = 1 + sum(later - at > AT_ONCE_S for at, later in pairwise(times_s))
-        if shard.proof and n_deaths >= self._policy.poison_deaths:
-            died_s = self._died_s[shard.proof]
+        n_deaths = 1 + sum(later - at > _SIMULTANEOUS_S for at, later in pairwise(times_s))
+        if shard.killed_worker and n_deaths >= self._policy.poison_deaths:
+            died_s = self._died_s[shard.killed_worker]
             if sum(abs(at - died_s) < REST_S for at in self._died_s.values()) == 1:
                 reason = (
-                    f"block {blocks[0]} of {n_blocks} is poison: {len(workers)} workers died under "
-                    f"it, one after the other ({', '.join(workers)}), the last while it was tried "
-                    "alone. Look at its rows, at the code that makes them, and at the memory that "
-                    "takes"
+                    f"block {blocks[0]} of {n_blocks} is poison: {len(workers)} workers died one "
+                    f"after the other while evaluating it ({', '.join(workers)}), the last while "
+                    "running nothing else. Check its rows, the code that produces them, and how "
+                    "much memory they need"
                 )
                 return Stop("poison-block", blocks, workers, reason)
             shard.is_in_doubt = True
-        shard.proof = ""
+        shard.killed_worker = ""
         if shard.n_failed <= self._policy.retries:
             return None
         reason = (
             f"blocks {list_blocks(blocks)} of {n_blocks} were tried {shard.n_attempts} times and "
-            "failed each time, with their workers or for lack of memory "
+            "failed each time, because their workers died or ran out of memory "
             f"(FaultPolicy(retries={self._policy.retries}))"
         )
         return Stop("retries-exhausted", blocks, (), reason)
@@ -327,11 +335,11 @@ class RoundRecovery:
         shard.live[attempt.number] = self.attempts[attempt.key] = attempt
         return attempt
 
-    def _weigh(self, blocks: Iterable[int]) -> float:
+    def _count_bytes(self, blocks: Iterable[int]) -> float:
         return sum(self._weights[block] for block in blocks)
 
     def _median_unit_s(self, threads: Mapping[str, int]) -> float:
-        """Median seconds that a thread takes for one byte; infinite while nothing is done."""
+        """Return the median seconds per byte per thread, or inf until a shard has finished."""
         times = []
         for worker, attempts in self._finished.items():
             n_threads = threads.get(worker, 1)
@@ -340,39 +348,39 @@ class RoundRecovery:
                 is_queued = number >= n_threads
                 free_s = attempts[number - n_threads].ended_s if is_queued else -math.inf
                 taken_s = attempt.ended_s - max(attempt.started_s, free_s)
-                times.append(taken_s / self._weigh(attempt.blocks))
+                times.append(taken_s / self._count_bytes(attempt.blocks))
         return statistics.median(times) if times else math.inf
 
 
 class _WorkerLoads:
-    """The work of the round that each worker has."""
+    """The amount of outstanding work on each worker in the current round."""
 
     def __init__(self, threads: Mapping[str, int]) -> None:
         self._threads = threads
-        # Whether a worker tries a block alone, and its work for each thread.
+        # For each worker: whether it is running a block in isolation, and its bytes per thread.
         self._loads = dict.fromkeys(sorted(threads), (False, 0.0))
 
     @property
     def n_idle(self) -> int:
         return [*self._loads.values()].count((False, 0.0))
 
-    def find_least_busy(self, excluded: Collection[str]) -> str:
-        """Find the worker with the least work; an empty string if all are excluded."""
+    def select_least_busy(self, excluded: Collection[str]) -> str:
+        """Return the worker with the least work, or "" if all workers are excluded."""
         others = [worker for worker in self._loads if worker not in excluded]
         return min(others, key=self._loads.__getitem__, default="")
 
-    def add(self, worker: str, weight: float, is_alone: bool) -> None:
+    def add(self, worker: str, weight: float, is_isolated: bool) -> None:
         if worker in self._loads:
-            was_alone, load = self._loads[worker]
-            self._loads[worker] = was_alone or is_alone, load + weight / self._threads[worker]
+            was_isolated, load = self._loads[worker]
+            self._loads[worker] = was_isolated or is_isolated, load + weight / self._threads[worker]
 
 
 def straggler_limit_s(usual_s: float, factor: float) -> float:
-    """Time after which something that usually takes `usual_s` seconds is late."""
+    """Return the time after which a task that usually takes ``usual_s`` counts as a straggler."""
     return max(factor * usual_s, usual_s + _STRAGGLER_S)
 
 
 def list_blocks(blocks: Sequence[int]) -> str:
-    """List the numbers of at most eight blocks."""
+    """Format block numbers for a message, showing at most eight of them."""
     shown = ", ".join(str(block) for block in blocks[:8])
     return shown + (f" and {len(blocks) - 8} more" if len(blocks) > 8 else "")

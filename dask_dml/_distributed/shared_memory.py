@@ -1,7 +1,8 @@
-"""Shared memory in which a worker on this machine leaves a large answer.
+"""Shared memory through which a worker on the driver's machine returns a large result.
 
-A socket copies it twice, and takes new pages for that. A mailbox is a file in memory that has no
-name in any folder, so nothing is left of it when a process is killed. Only Linux has such files.
+Sending the result over a socket would copy it twice and allocate fresh pages. A *mailbox* is an
+anonymous in-memory file (``memfd_create``), so it leaves nothing behind if a process is killed.
+Mailboxes are only available on Linux.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from dask_dml._asynchronous.transport.message import Message, decode, encode_in_
 
 logger = logging.getLogger(__name__)
 
-# Smaller answers are faster by socket. Pages of a mailbox that are not written to cost nothing.
-_LEAST_BYTES, _MOST_BYTES = 2**17, 2**26
+# Results below the minimum are faster to send over a socket. The maximum is the size of a mailbox,
+# whose untouched pages use no memory.
+_MIN_BYTES, _MAX_BYTES = 2**17, 2**26
 _NOTICE = Message("delivered")
 
 
 class Mailbox:
-    """The client's end of a mailbox, for one worker."""
+    """The driver's end of a mailbox. Each worker has its own."""
 
     def __init__(self) -> None:
         self._address = ""
@@ -36,9 +38,9 @@ class Mailbox:
         self._is_free = True
 
     def lend(self) -> str:
-        """Return an address for one call of `Sender.deliver`, or "" while the mailbox is in use.
+        """Reserve the mailbox for one result and return its address, or "" if it is in use.
 
-        It is in use from now until the arrays of the message that `take` returns are freed.
+        The mailbox stays reserved until the arrays of the message returned by `take` are freed.
         """
         if not self._is_free:
             return ""
@@ -47,11 +49,11 @@ class Mailbox:
             try:
                 self._create()
             except OSError as error:
-                logger.info("answers come by socket, as there is no shared memory: %s", error)
+                logger.info("shared memory is unavailable, so results use a socket: %s", error)
         return self._address
 
     def take(self, received: Message) -> Message:
-        """Return the ``received`` answer, or the one in the mailbox if that is only a notice."""
+        """Return the result: ``received`` itself, or the mailbox's content if it points there."""
         if received.kind != _NOTICE.kind:
             self._is_free = True
             return received
@@ -66,30 +68,30 @@ class Mailbox:
         name = f"dml-{secrets.token_hex(16)}"
         descriptor = os.memfd_create(name)
         weakref.finalize(self, os.close, descriptor)
-        os.ftruncate(descriptor, _MOST_BYTES)
-        self._memory = mmap.mmap(descriptor, _MOST_BYTES)
+        os.ftruncate(descriptor, _MAX_BYTES)
+        self._memory = mmap.mmap(descriptor, _MAX_BYTES)
         self._address = f"/proc/{os.getpid()}/fd/{descriptor}|{name}"
 
 
-class Sender(threading.local):
-    """The worker's end of mailboxes.
+class MailboxWriter(threading.local):
+    """The worker's end of a mailbox.
 
-    Each connection has a thread, which keeps the mailbox mapped until the connection closes:
-    mapping takes longer than writing an answer.
+    Each connection is served by its own thread, which keeps the mailbox mapped until the connection
+    closes, because mapping it takes longer than writing a result.
     """
 
     _address = ""
     _memory: mmap.mmap | None = None
 
-    def deliver(self, address: str, answer: Message) -> Message:
-        """Write a large answer into a mailbox if possible; return the message for the socket."""
-        pieces = encode_in_pieces(answer) if address else []
-        if not _LEAST_BYTES <= sum(map(len, pieces)) <= _MOST_BYTES:
-            return answer
+    def deliver(self, address: str, result: Message) -> Message:
+        """Write a large result to the mailbox if possible, and return the reply for the socket."""
+        pieces = encode_in_pieces(result) if address else []
+        if not _MIN_BYTES <= sum(map(len, pieces)) <= _MAX_BYTES:
+            return result
         if address != self._address:
             self._address, self._memory = address, _map(address)
         if self._memory is None:
-            return answer
+            return result
         self._memory.seek(0)
         for piece in pieces:
             self._memory.write(piece)
@@ -97,20 +99,21 @@ class Sender(threading.local):
 
 
 def _map(address: str) -> mmap.mmap | None:
-    """Map the mailbox of another process; None if this one cannot reach it."""
+    """Map another process's mailbox into memory, or return None if it is not accessible."""
     if sys.platform != "linux":
         return None
     path, name = address.split("|")
     try:
         with ExitStack() as opened:
-            # In another container the path may lead to any file, so it is identified first.
-            found = os.open(path, os.O_PATH)
-            opened.callback(os.close, found)
-            if name not in Path(f"/proc/self/fd/{found}").readlink().name:
+            # In a different container, this path may refer to an unrelated file, so we check the
+            # file's name before opening it for writing.
+            path_descriptor = os.open(path, os.O_PATH)
+            opened.callback(os.close, path_descriptor)
+            if name not in Path(f"/proc/self/fd/{path_descriptor}").readlink().name:
                 return None
-            file = os.open(f"/proc/self/fd/{found}", os.O_RDWR)
+            file = os.open(f"/proc/self/fd/{path_descriptor}", os.O_RDWR)
             opened.callback(os.close, file)
-            return mmap.mmap(file, _MOST_BYTES)
+            return mmap.mmap(file, _MAX_BYTES)
     except OSError as error:
-        logger.debug("answers go by socket, as %s cannot be written: %s", path, error)
+        logger.debug("%s is not writable, so results use a socket: %s", path, error)
         return None

@@ -1,12 +1,12 @@
 """Submits tasks to the workers that a fit may use.
 
-A task's function and arguments travel as bytes that only the worker unpacks, since the scheduler
-may not have this package; see `dask_dml._data.compute`. Futures among the arguments are sent apart,
-since Dask has to know them: the task depends on them.
+A task's function and arguments are sent as opaque bytes that only the worker unpickles, because the
+scheduler may not have this package installed; see `dask_dml._data.compute`. Futures among the
+arguments are passed separately, so that Dask can see the task's dependencies.
 
-The key of a task is ("dml-NAME-RUN", numbers ...). A task that evaluates blocks has the numbers of
-its round, its shard and its attempt. If columns are in several parts, an attempt has several tasks,
-with two more numbers each.
+Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
+are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
+which are distinguished by two more numbers.
 """
 
 from __future__ import annotations
@@ -34,45 +34,45 @@ T = TypeVar("T")
 Key = tuple[str | int, ...]
 
 _PREFIX = "dml-"
-# Kinds of the tasks that make, send or move one block.
+# Kinds of tasks that load, upload or move a single block.
 _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
-# Number of large results that a task adds up.
+# Maximum number of large results that one task sums.
 _SUMMANDS = 8
 
 
 def new_run_id() -> str:
-    """Make a unique identifier of a run."""
+    """Return a new unique identifier for a run."""
     return uuid.uuid4().hex[:12]
 
 
 def is_ours(key: Hashable) -> bool:
-    """Whether a key has this package's prefix: tasks of fits, and chunks of datasets."""
+    """Whether a Dask key has this package's prefix, as fit tasks and dataset chunks do."""
     return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(_PREFIX)
 
 
 def kind_of(key: Any) -> str:
-    """Return the kind of a fit's task: its name without the run."""
+    """Return the kind of a fit's task, which is its name without the run identifier."""
     return str(key[0]).rpartition("-")[0]
 
 
 def attempt_of(key: Any) -> tuple[int, int] | None:
-    """Return shard and attempt of a task that evaluates blocks; None for other tasks."""
+    """Return the shard and attempt numbers of a task that evaluates blocks, or else None."""
     return (int(key[2]), int(key[3])) if is_ours(key) and len(key) >= 4 else None
 
 
 def block_of(run_id: str, key: Sequence[Any]) -> int | None:
-    """Return the block that a task of a run makes, sends or moves; None for other tasks."""
+    """Return the block that a task of the given run loads, uploads or moves, or else None."""
     is_of_run = str(key[0]).endswith(f"-{run_id}")
     return int(key[1]) if is_of_run and kind_of(key) in _BLOCK_TASKS else None
 
 
 def keep_value(value: T) -> T:
-    """Return the argument: the task that keeps a value on a worker."""
+    """Return the argument unchanged. Submitted as a task, this stores a value on a worker."""
     return value
 
 
 class _Packer(cloudpickle.Pickler):
-    """Pickles everything except futures, which get numbers."""
+    """A pickler that replaces each future by an index and collects the futures."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
@@ -85,7 +85,7 @@ class _Packer(cloudpickle.Pickler):
 
 
 class _Unpacker(pickle.Unpickler):
-    """Replaces the numbers of futures by their values."""
+    """An unpickler that replaces the indices written by `_Packer` with the futures' values."""
 
     def __init__(self, packed: bytes, values: Sequence[Any]) -> None:
         super().__init__(io.BytesIO(packed))
@@ -96,7 +96,7 @@ class _Unpacker(pickle.Unpickler):
 
 
 def call_packed(packed: bytes, values: Sequence[Any]) -> Any:
-    """Call a packed function on a worker, with the values of the futures in its arguments."""
+    """Unpickle and call a function on a worker. ``values`` replace the futures in its arguments."""
     function, arguments = _Unpacker(packed, values).load()
     return function(*arguments)
 
@@ -115,7 +115,7 @@ class TaskSubmitter:
         self._n_sums = itertools.count()
 
     def key(self, name: str, *numbers: int) -> Key:
-        """Make the key of a task of this run."""
+        """Build the Dask key for a task of this run."""
         return (f"{_PREFIX}{name}-{self._run_id}", *numbers)
 
     def submit(
@@ -126,11 +126,10 @@ class TaskSubmitter:
         worker: str,
         is_owned: bool = False,
     ) -> Future[T]:
-        """Submit a task to a worker; its arguments may contain futures.
+        """Submit a task to a worker. Its arguments may contain futures.
 
-        Another worker may run the task if this one cannot, unless the fit is restricted to some
-        workers or the task is owned: it then needs columns that only their owner's workers may
-        have.
+        Dask may move the task to another worker unless the fit is restricted to certain workers or
+        ``is_owned`` is true, which means that the task uses data that must stay with its party.
         """
         file = io.BytesIO()
         packer = _Packer(file)
@@ -146,7 +145,7 @@ class TaskSubmitter:
     def add_up(
         self, add: Callable[[Sequence[Any]], Any], results: Sequence[tuple[Future[Any], str]]
     ) -> Future[Any]:
-        """Add up results by tasks, a few at a time; each result comes with its worker."""
+        """Sum results on the cluster with a tree reduction, given as (future, worker) pairs."""
         while True:
             sums = []
             for start in range(0, len(results), _SUMMANDS):
@@ -160,12 +159,12 @@ class TaskSubmitter:
     def persist(
         self, parts: Sequence[Delayed], worker: str, is_owned: bool = False
     ) -> list[Future[Any]]:
-        """Compute delayed values on a worker and keep them there; see `submit`."""
+        """Persist delayed values on a worker. See `submit` for ``is_owned``."""
         with self._restrict(worker, is_owned):
             return list(futures_of(self._client.persist(packed_tasks(parts))))
 
     def _restrict(self, worker: str, is_owned: bool) -> AbstractContextManager[None]:
-        """Replace the annotations of the caller, which hold for the fit as a whole."""
+        """Annotate one task with its worker, overriding the user's fit-wide annotations."""
         return dask.annotate(
             workers=[worker],
             allow_other_workers=not (is_owned or self.is_restricted),

@@ -1,1 +1,1 @@
-"""Runs any kind of model: queries, solvers, the loop, and the workers that answer."""
+"""The model-independent training engine: queries, solvers, the loop and the local executor."""

@@ -1,4 +1,4 @@
-"""Threads and kernels of this process's BLAS. Both affect the last bits of results."""
+"""Controls the BLAS thread count and identifies its kernels, since both affect rounding."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from threadpoolctl import ThreadpoolController
 
 
 class BlasThreads:
-    """Runs BLAS on one thread for a while, since two threads give other bits than one.
+    """Temporarily limits BLAS to one thread, because results depend on the thread count.
 
-    Most libraries have one setting for the whole process, which several threads of a worker may
-    want to change at the same time. The first to start sets it, and the last to finish restores it.
-    OpenBLAS with OpenMP has a setting for each calling thread, which each thread sets and restores.
-    The libraries are controllers of threadpoolctl.
+    Most libraries have a single process-wide setting, which several threads of a worker may want
+    to change at once, so the limit is reference-counted: the first thread to enter sets it, and the
+    last to leave restores it. OpenBLAS built with OpenMP has a per-thread setting instead, which
+    each thread sets and restores itself. ``libraries`` are threadpoolctl library controllers.
     """
 
     def __init__(self, libraries: Sequence[Any]) -> None:
         self.libraries = tuple(libraries)
-        self.n_uses = 0  # calls of `single`
+        self.n_uses = 0  # number of times that `single` has been entered
         known = [lib for lib in libraries if lib.num_threads is not None]
-        self._own = [
+        self._per_thread = [
             lib
             for lib in known
             if lib.internal_api == "openblas" and getattr(lib, "threading_layer", "") == "openmp"
         ]
-        self._shared = [lib for lib in known if lib not in self._own]
+        self._shared = [lib for lib in known if lib not in self._per_thread]
         self._lock = threading.Lock()
         self._users = 0
         self._before: list[int] = []
@@ -38,7 +38,7 @@ class BlasThreads:
     @contextmanager
     def single(self) -> Iterator[None]:
         """Run BLAS on one thread inside a ``with`` statement."""
-        own = _set_threads(self._own, repeat(1))
+        own = _set_threads(self._per_thread, repeat(1))
         with self._lock:
             if self._users == 0:
                 self._before = _set_threads(self._shared, repeat(1))
@@ -51,15 +51,15 @@ class BlasThreads:
                 self._users -= 1
                 if self._users == 0:
                     _set_threads(self._shared, self._before)
-            _set_threads(self._own, own)
+            _set_threads(self._per_thread, own)
 
 
 def _set_threads(libraries: Sequence[Any], numbers: Iterable[int]) -> list[int]:
-    """Set each library's number of threads, and return those before."""
+    """Set each library's thread count, and return the previous counts."""
     before = [int(lib.num_threads or 1) for lib in libraries]
     for lib, number in zip(libraries, numbers, strict=False):
-        # Since threadpoolctl 3.7, the first Python thread that sets OpenBLAS threads controls them
-        # for good, and calls from all other threads are silently ignored.
+        # Since threadpoolctl 3.7, the first Python thread that sets OpenBLAS's thread count keeps
+        # control of it permanently, and calls from other threads are silently ignored.
         give_up_control = getattr(lib, "clear_controlling_thread", None)
         if give_up_control is not None:
             give_up_control(force=True)
@@ -75,23 +75,23 @@ _blas = BlasThreads(
 
 
 def single_threaded_blas() -> AbstractContextManager[None]:
-    """Run this process's BLAS on one thread until the last such ``with`` statement ends."""
+    """Return a context manager that limits BLAS to one thread. It may be nested or concurrent."""
     return _blas.single()
 
 
 def blas_uses() -> int:
-    """Count the calls of `single_threaded_blas` in this process, to see whether BLAS took part."""
+    """Return how often `single_threaded_blas` was entered, so callers can detect use of BLAS."""
     return _blas.n_uses
 
 
 def blas_name() -> str:
-    """Name this process's BLAS and its kernels, such as "openblas Haswell"."""
+    """Return the name of the BLAS library and its kernels, such as "openblas Haswell"."""
     names = {f"{lib.internal_api} {_architecture(lib)}" for lib in _blas.libraries}
     return ", ".join(sorted(names))
 
 
 def blas_environment() -> dict[str, str]:
-    """Environment variables with which new processes use the same BLAS kernels as this one."""
+    """Return environment variables that make new processes use this process's BLAS kernels."""
     kernels = {_architecture(lib) for lib in _blas.libraries if lib.internal_api == "openblas"}
     return {"OPENBLAS_CORETYPE": kernels.pop()} if len(kernels) == 1 else {}
 

@@ -1,13 +1,13 @@
-"""Checkpoints: the state of a fit between two rounds, from which a later process can resume it.
+"""Checkpoints, which save the state of a fit between rounds so that another process can resume it.
 
-A folder or URL has one Zarr store for each checkpoint, such as ``round-000012`` after twelve
-rounds. The last two are kept. A checkpoint contains the state of the solver, the history so far,
-and a description of the fit: version, estimator, arguments, and digests of the data. It has no
-pickle.
+The checkpoint directory or URL holds one Zarr store per checkpoint, such as ``round-000012`` after
+twelve rounds. Only the last two are kept. A checkpoint contains the solver state, the history so
+far, and a description of the fit: version, estimator, parameters and hashes of the data. Nothing
+is pickled.
 
-A fit that resumes surveys the rows again, compares the descriptions, and asks a query whose answer
-the state remembers. It continues only if all bits are equal. This detects rows in another order,
-and another target with the same sums.
+A resumed fit recomputes the data summary, compares the two descriptions, and reruns a query whose
+result is recorded in the state. It continues only if the result is bit-for-bit identical. That
+check catches reordered rows, and a different target that happens to have the same sums.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from numpy.typing import NDArray
 
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import Solver, StoredState
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
-    ODD_CONTENT,
+    MALFORMED_CONTENT_ERRORS,
     ClusterError,
     CorruptChunkError,
     DaskDMLError,
@@ -50,46 +50,55 @@ from dask_dml.errors import (
 
 logger = logging.getLogger(__name__)
 
-# If the newest checkpoint is damaged, the one before it is used.
+# Two checkpoints are kept, so that the older one can be used if the newest is corrupt.
 _N_KEPT = 2
-# By default, writing may take this share of the time since the last checkpoint.
-_COST_SHARE = 0.05
+# By default, writing a checkpoint may take this fraction of the time since the previous one.
+_MAX_COST_FRACTION = 0.05
 _NAME = re.compile(r"round-(\d{6,})")
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """Place of a fit's checkpoints, and how often they are written.
+    """Where and how often a fit writes checkpoints.
 
-    After an interruption, the same call with the same store resumes the fit on any cluster, and
-    ends with the same bits as a fit without interruption. Checkpoints stay after the fit has ended,
-    so each fit needs a store of its own.
+    After an interruption, repeat the same call with the same store to resume the fit, on any
+    cluster. The result is bit-for-bit identical to that of an uninterrupted fit. Checkpoints are
+    not deleted when the fit ends, so each fit needs its own store.
 
     Parameters
     ----------
     store : str or Path
-        Folder or URL (``s3://bucket/checkpoints/2024-12-31``).
+        Directory or URL (``s3://bucket/checkpoints/2024-12-31``).
     every_rounds : int, optional
-        Number of rounds between two checkpoints.
+        Number of rounds between checkpoints.
     every_s : float, optional
-        Seconds between two checkpoints. With both, the first condition counts. With neither, the
-        first round is written, and then as many as fit into 5 % of the time. The last round is
-        always written, also if an error or Ctrl-C ends the fit.
+        Seconds between checkpoints. If both intervals are given, whichever elapses first triggers
+        a checkpoint. If neither is, one is written after the first round, and then as often as
+        possible while using at most 5 % of the time. The last completed round is always written,
+        even if an error or Ctrl-C ends the fit.
     storage_options : dict, optional
-        Options of a URL's filesystem, such as credentials; see `dask_dml.write_dataset`.
+        Filesystem options for a URL, such as credentials; see `dask_dml.write_dataset`.
 
     Raises
     ------
     TypeError
         If an argument has the wrong type.
     ValueError
-        If a number is not positive, the store is empty, or a local folder has ``storage_options``.
+        If an interval is not positive, ``store`` is an empty string, or ``storage_options`` is
+        given for a local directory.
 
     Examples
     --------
+    >>> import tempfile
     >>> import dask_dml as dml
     >>> from dask_dml.linear_model import LogisticRegression
-    >>> model = LogisticRegression(checkpoint=dml.Checkpoint("checkpoints/monday", every_s=60.0))
+    >>> X, y = [[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1]
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     checkpoint = dml.Checkpoint(directory, every_s=60.0)
+    ...     first = LogisticRegression(checkpoint=checkpoint).fit(X, y)
+    ...     resumed = LogisticRegression(checkpoint=checkpoint).fit(X, y)
+    >>> resumed.faults_["kind"].tolist()
+    ['checkpoint-resumed']
     """
 
     store: str | Path
@@ -115,8 +124,8 @@ class Checkpoint:
         self, name: str, is_valid: object, expected: str, error: type[Exception] = ValueError
     ) -> None:
         if not is_valid:
-            found = without_secrets(repr(getattr(self, name)))
-            raise error(f"Checkpoint({name}=...) must be {expected}, got {found}")
+            actual = without_secrets(repr(getattr(self, name)))
+            raise error(f"Checkpoint({name}=...) must be {expected}, got {actual}")
 
     def __repr__(self) -> str:
         rest = f"every_rounds={self.every_rounds}, every_s={self.every_s}"
@@ -124,24 +133,24 @@ class Checkpoint:
 
 
 class Progress(NamedTuple):
-    """State of a fit after a round."""
+    """The solver state after a round, with the work done so far."""
 
     state: Any
-    n_rounds: int  # number of complete rounds
+    n_rounds: int  # number of completed rounds
     passes: float  # passes over the full data so far
 
 
-class CheckpointKeeper:
-    """Writes the checkpoints of a run, and reads the newest one of an interrupted run.
+class CheckpointManager:
+    """Writes the checkpoints of a fit, and loads the newest one when an interrupted fit resumes.
 
-    As a context manager it writes a last checkpoint if an error ends the fit, and adds to the error
-    message where it is. The rows of ``log``, a `History`, are written to checkpoints, and replaced
-    by those of an earlier checkpoint. `describe_fit` makes ``identity``. The loop sets ``progress``
-    after each complete round.
+    Used as a context manager, it writes a final checkpoint if the fit fails, and adds the
+    checkpoint's location to the error message. ``log`` is the fit's `History`: its rows are saved
+    with each checkpoint and restored on resume. ``identity`` comes from `describe_fit`. The
+    training loop updates ``progress`` after each completed round.
 
-    IncompatibleError says that the checkpoint belongs to another estimator, other arguments, blocks
-    or columns. StoreVersionError says that another version wrote it. StoreError says that the
-    folder or URL cannot be used.
+    Raises `IncompatibleError` if the checkpoint was written for a different estimator, parameters,
+    blocks or features, `StoreVersionError` if another version of the package wrote it, and
+    `StoreError` if the directory or URL is not usable.
     """
 
     def __init__(
@@ -152,26 +161,26 @@ class CheckpointKeeper:
         log: Any,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        from dask_dml._data.zarr.locations import find_place
+        from dask_dml._data.zarr.locations import resolve_location
 
         self.progress: Progress | None = None
         self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
         self._identity, self._run_id, self._log, self._clock = identity, run_id, log, clock
-        self._place = find_place(checkpoint.store, checkpoint.storage_options)
-        # The record of the checkpoint from which the fit goes on, until it does.
-        self._found = self._read_newest()
-        # Names of the last complete checkpoints, and the number of rounds in the newest one.
+        self._place = resolve_location(checkpoint.store, checkpoint.storage_options)
+        # The contents of the checkpoint to resume from. They are released once the fit has resumed.
+        self._loaded = self._read_newest()
+        # The names of the latest complete checkpoints, and the number of rounds in the newest.
         self._complete, self._written = list[str](), 0
-        if self._found is not None:
-            self._complete, self._written = [self._found["name"]], self._found["n_rounds"]
+        if self._loaded is not None:
+            self._complete, self._written = [self._loaded["name"]], self._loaded["n_rounds"]
             self._compare(identity)
-        # The round after which writing was last tried, the time then, and how long it took.
+        # The round, time and duration of the last attempt to write a checkpoint.
         self._tried, self._tried_s, self._cost_s = self._written, clock(), 0.0
 
     # -- resuming ---------------------------------------------------------------------------
 
     def _names(self) -> list[str]:
-        """List the checkpoints, the newest one last."""
+        """Return the names of the existing checkpoints, oldest first."""
         from dask_dml._data.zarr.locations import METADATA_FILES, list_names
 
         names = list_names(self._place)
@@ -183,7 +192,7 @@ class CheckpointKeeper:
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
     def _read_newest(self) -> dict[str, Any] | None:
-        """Return the record of the newest checkpoint that is not damaged."""
+        """Load the newest checkpoint that is not corrupt, or return None if there is none."""
         from dask_dml._data.zarr.atomic_write import load_arrays
 
         damaged: list[str] = []
@@ -192,21 +201,22 @@ class CheckpointKeeper:
             try:
                 arrays, attributes = load_arrays(place)
             except StoreVersionError as error:
-                raise StoreVersionError(f"{error}; or give checkpoint= another place") from error
+                raise StoreVersionError(f"{error}; or give checkpoint= another location") from error
             except (StoreFormatError, CorruptChunkError) as error:
-                logger.warning("passed over a checkpoint: %s", error)
+                logger.warning("skipped a checkpoint: %s", error)
                 damaged.append(name)
                 continue
             if attributes.get("kind") != "checkpoint":
                 raise StoreFormatError(
                     f"{place.url} holds a {attributes.get('kind')!r} and not a checkpoint: give "
-                    "checkpoint= another place"
+                    "checkpoint= another location"
                 )
             if attributes["version"] != __version__:
                 raise StoreVersionError(
                     f"the checkpoint {place.url} was written by dask_dml {attributes['version']}, "
-                    f"and this is {__version__}, whose sums may have other bits: go on with that "
-                    f"version, give checkpoint= another place, or remove {self._place.url}"
+                    f"and this is {__version__}, whose sums may round differently: resume with "
+                    "that version, give checkpoint= another location, or remove "
+                    f"{self._place.url}"
                 )
             record: dict[str, Any] = json.loads(arrays["record"].tobytes())
             numbers = record["numbers"]
@@ -218,28 +228,28 @@ class CheckpointKeeper:
             }
             evidence = f"{place.url} of run {record['run']}"
             if damaged:
-                evidence += f"; passed over, since incomplete: {', '.join(damaged)}"
+                evidence += f"; skipped as incomplete: {', '.join(damaged)}"
             return {**record, "name": name, "evidence": evidence}
         return None
 
-    def check_data(self, survey: Survey) -> None:
-        """Compare the surveyed data with the checkpoint's, or raise an `IncompatibleError`."""
+    def check_data(self, summary: DataSummary) -> None:
+        """Raise an `IncompatibleError` if the data summary does not match the checkpoint."""
         data = {
-            "rows": survey.n_rows,
-            "sum of the weights": survey.weight,
-            "sums of the columns": _digest(survey.moment1),
-            "sums of squares of the columns": _digest(survey.moment2),
-            "bounds of the columns": _digest(survey.lower, survey.upper),
-            "classes": f"{len(survey.classes)}, {_digest(survey.classes.tolist())}",
-            "rows and weights of the classes": _digest(survey.class_rows, survey.class_weight),
-            "sum of the target": survey.target_moment1,
-            "sum of squares of the target": survey.target_moment2,
+            "rows": summary.n_rows,
+            "sum of the weights": summary.weight,
+            "sums of the columns": _digest(summary.moment1),
+            "sums of squares of the columns": _digest(summary.moment2),
+            "bounds of the columns": _digest(summary.lower, summary.upper),
+            "classes": f"{len(summary.classes)}, {_digest(summary.classes.tolist())}",
+            "rows and weights of the classes": _digest(summary.class_rows, summary.class_weight),
+            "sum of the target": summary.target_moment1,
+            "sum of squares of the target": summary.target_moment2,
         }
         self._compare(data)
         self._identity = {**self._identity, **data}
 
     def _compare(self, here: Mapping[str, Any]) -> None:
-        there = here if self._found is None else self._found["identity"]
+        there = here if self._loaded is None else self._loaded["identity"]
         differing = [name for name, value in here.items() if there.get(name) != value]
         if not differing:
             return
@@ -248,71 +258,74 @@ class CheckpointKeeper:
         )
         if all(name.startswith("sum") for name in differing):
             difference += " (sums of the same data may differ in the last bits between CPU types)"
-        raise self._refuse(difference)
+        raise self._mismatch_error(difference)
 
-    def _refuse(self, difference: str) -> IncompatibleError:
+    def _mismatch_error(self, difference: str) -> IncompatibleError:
         return IncompatibleError(
             f"the checkpoint in {self._place.url} belongs to another fit: {difference}. Give "
-            "checkpoint= another place, or remove this checkpoint if nobody needs it"
+            "checkpoint= another location, or remove this checkpoint if it is no longer needed"
         )
 
     def restore(self, solver: Solver[Any]) -> Progress | None:
-        """Return the state in the checkpoint, or None if there is no checkpoint."""
-        if (found := self._found) is None:
+        """Restore the solver state and the history, or return None if there is no checkpoint."""
+        if (record := self._loaded) is None:
             return None
-        # Imported here because workers import this file, and pandas would take 65 MB in each.
+        # Imported lazily: every worker imports this module, and pandas would add 65 MB to each.
         import pandas as pd
 
-        self._log.rows[:] = found["history"]
+        self._log.rows[:] = record["history"]
         self._log.faults[:] = [
-            {**row, "when": pd.Timestamp(row["when"])} for row in found["faults"]
+            {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
         ]
         try:
-            state = solver.restore(StoredState(found["arrays"], found["reasons"]))
-        except ODD_CONTENT as error:
-            raise self._refuse("its state is that of another version of dask_dml") from error
-        return Progress(state, found["n_rounds"], found["passes"])
+            state = solver.restore(StoredState(record["arrays"], record["reasons"]))
+        except MALFORMED_CONTENT_ERRORS as error:
+            raise self._mismatch_error(
+                "its state is that of another version of dask_dml"
+            ) from error
+        return Progress(state, record["n_rounds"], record["passes"])
 
-    def recognise_rows(
+    def verify_row_order(
         self,
         solver: Solver[Any],
         executor: Executor,
-        survey: RoundResult[Survey],
+        summary: RoundResult[DataSummary],
         progress: Progress,
-    ) -> tuple[RoundResult[Survey], float]:
-        """Refuse other rows than the checkpoint's, and add the event of resuming to the survey.
+    ) -> tuple[RoundResult[DataSummary], float]:
+        """Verify that the rows are in the same order as when the checkpoint was written.
 
-        Also returns the passes that this took.
+        Returns the summary with a "checkpoint-resumed" event added to its faults, and the number of
+        data passes that the check took.
         """
         state, last_round = progress.state, progress.n_rounds - 1
-        passes, cost_s, faults = 0.0, survey.seconds, survey.faults
+        passes, cost_s, faults = 0.0, summary.seconds, summary.faults
         if (query := solver.recall(state)) is not None:
             result = executor.ask(query, last_round)
             with single_threaded_blas():
-                difference = solver.find_difference(state, result.total)
+                difference = solver.describe_difference(state, result.total)
             if difference:
-                raise self._refuse(
+                raise self._mismatch_error(
                     f"{difference}. The sums of the columns agree, so rows, targets or weights are "
                     "in another order"
                 )
             passes, cost_s, faults = result.passes, cost_s + result.seconds, faults + result.faults
-        evidence = "" if self._found is None else self._found["evidence"]
-        self._found = None  # frees its arrays
-        action = f"went on after round {last_round}"
+        evidence = "" if self._loaded is None else self._loaded["evidence"]
+        self._loaded = None  # release the checkpoint's arrays
+        action = f"resumed after round {last_round}"
         if state.reason:
             action = f"nothing left to do: {state.reason} in round {last_round}"
         event = FaultEvent(
             time.time(), "checkpoint-resumed", "", evidence, action, cost_s, run=self._run_id
         )
         executor.publish(event)
-        return replace(survey, faults=(*faults, event)), passes
+        return replace(summary, faults=(*faults, event)), passes
 
     # -- writing ----------------------------------------------------------------------------
 
     def write_if_due(self) -> None:
-        """Write the last complete round, if a checkpoint is due or the solver has stopped.
+        """Write a checkpoint of the last completed round if one is due or the solver has stopped.
 
-        StoreError says that the first checkpoint cannot be written. Later failures are warnings.
+        Raises `StoreError` if the first checkpoint cannot be written. Later failures only warn.
         """
         progress = self.progress
         if progress is not None and (progress.state.reason or self._is_due(progress.n_rounds)):
@@ -321,7 +334,7 @@ class CheckpointKeeper:
     def _is_due(self, n_rounds: int) -> bool:
         since_s = self._clock() - self._tried_s
         if self._every_rounds is None and self._every_s is None:
-            return self._cost_s <= _COST_SHARE * since_s
+            return self._cost_s <= _MAX_COST_FRACTION * since_s
         by_rounds = self._every_rounds is not None and n_rounds - self._tried >= self._every_rounds
         return by_rounds or (self._every_s is not None and since_s >= self._every_s)
 
@@ -340,7 +353,7 @@ class CheckpointKeeper:
             return
         hint = (
             f"Its state after {self._written} rounds is kept in "
-            f"{self._place.at(self._complete[-1]).url}: the same call goes on from there, on any "
+            f"{self._place.at(self._complete[-1]).url}: the same call resumes from there, on any "
             "cluster"
         )
         if is_interrupted:
@@ -349,7 +362,7 @@ class CheckpointKeeper:
             error.add_note(hint)
 
     def _write(self) -> None:
-        """Write the last complete round, if it is new."""
+        """Write a checkpoint of the last completed round, unless it has already been written."""
         progress, begun_s = self.progress, self._clock()
         if progress is None or progress.n_rounds <= self._written:
             return
@@ -362,10 +375,10 @@ class CheckpointKeeper:
                 f"{type(error).__name__}: {error}"
             )
             if not self._complete:
-                self.progress = None  # it is not tried again when the fit ends
+                self.progress = None  # prevents a second attempt in `__exit__`
                 raise StoreError(failure) from error
             warnings.warn(
-                f"{failure}. The fit goes on; the last checkpoint is that of round "
+                f"{failure}. The fit continues; the last checkpoint is that of round "
                 f"{self._written - 1}",
                 RuntimeWarning,
                 stacklevel=2,
@@ -374,7 +387,7 @@ class CheckpointKeeper:
         self._cost_s = self._tried_s - begun_s
 
     def _save(self, name: str, progress: Progress) -> None:
-        from dask_dml._data.zarr.atomic_write import remove_stopped, save_arrays
+        from dask_dml._data.zarr.atomic_write import remove_abandoned, save_arrays
         from dask_dml._data.zarr.locations import remove
 
         arrays, texts = StoredState.of(progress.state)
@@ -389,23 +402,23 @@ class CheckpointKeeper:
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
         text = json.dumps(record, default=np.generic.item)
-        # Every object in a bucket costs a request, so there are only two arrays: the bytes of all
-        # numbers, and everything else as JSON. Unlike attributes, arrays are checked for flipped
-        # bytes.
+        # Each object in a bucket costs a request, so everything is packed into two arrays: the raw
+        # bytes of all numbers, and the rest as JSON. The JSON is stored as an array because arrays
+        # are checked for corruption and Zarr attributes are not.
         content = {
             "numbers": np.frombuffer(b"".join(a.tobytes() for a in arrays.values()), np.uint8),
             "record": np.frombuffer(text.encode(), dtype=np.uint8),
         }
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
-        if name in earlier:  # a damaged one
+        if name in earlier:  # a corrupt checkpoint of the same round
             remove(self._place.at(name))
         save_arrays(self._place.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
         self._written = progress.n_rounds
         for old in set(earlier).difference(self._complete):
             remove(self._place.at(old))
-        remove_stopped(self._place)
+        remove_abandoned(self._place)
 
 
 def describe_fit(
@@ -416,8 +429,8 @@ def describe_fit(
 ) -> dict[str, Any]:
     """Describe everything that determines a fit and is known before any data is read.
 
-    ``estimator`` is the name of the class, and ``arguments`` are those that affect the result.
-    Returns JSON values, with keys for error messages.
+    ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
+    The values are JSON-serializable, and the keys are worded for use in error messages.
     """
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"

@@ -1,4 +1,7 @@
-"""The first pass over the data, which checks it and collects facts, and the encoding of targets."""
+"""The data summary, a first pass that validates the data and collects statistics.
+
+This module also encodes targets for the loss functions.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +16,29 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._engine.query import Block, Phase, Query, Step, Summed, TargetResult
+from dask_dml._engine.query import Block, Phase, Query, Step, Summable, TargetResult
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     BlockMatrix,
     ColumnMoments,
     compute_moments,
-    find_defect,
+    describe_defect,
     longest_row,
 )
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
-TARGET = "target"  # name of the step that encodes it
-# Labels are first compared with those of the first rows, if these are few.
+TARGET = "target"  # key of the encoded target in `Block.kept`
+# `_count_labels` looks for the classes in this many leading rows, and uses its fast path if it
+# finds at most `_MAX_CANDIDATES` of them.
 _FIRST_ROWS = 1024
 _MAX_CANDIDATES = 32
-# Labels are compared in pieces. For larger temporary arrays the process would get new memory pages,
-# which takes longer than the comparison.
-_PIECE_ROWS = 8192
-# Advice for text in a target that has to be numeric.
+# Labels are compared in batches of this many rows. Larger temporary arrays would need fresh memory
+# pages from the operating system, which takes longer than the comparison itself.
+_BATCH_ROWS = 8192
+# This hint is appended to the error when a regression target contains strings.
 TEXT_ADVICE = "to predict classes, use a classifier such as LogisticRegression"
-# Fields of a survey that are added up.
+# These fields of `DataSummary` are combined with ``+`` when two summaries are merged.
 _SUMMED = (
     "n_rows", "weight", "moment1", "moment2", "target_moment1", "target_moment2", "class_runs",
     "squared_means", "row_chunks",
@@ -42,16 +46,16 @@ _SUMMED = (
 
 
 class HeldOut(NamedTuple):
-    """The fold in which each row is held out, and its weight in scores (None: 1), shape (n,)."""
+    """Each sample's validation fold and its scoring weight (None means 1), both of shape (n,)."""
 
     fold: NDArray[np.intp]
     weight: Array | None
 
 
 class EncodedTarget(NamedTuple):
-    """Targets and weights of rows as a loss takes them, shape (n,)."""
+    """Targets and sample weights in the form that a loss expects, both of shape (n,)."""
 
-    target: NDArray[np.generic]  # int32 class numbers, or float64 values
+    target: NDArray[np.generic]  # int32 class indices, or float64 regression targets
     weight: Array | None
     held_out: HeldOut | None = None  # only in cross-validation
 
@@ -65,16 +69,16 @@ class EncodedBlock(NamedTuple):
     held_out: HeldOut | None = None
 
     def get_held_out(self) -> HeldOut:
-        """Return the folds of the rows, which only a `FoldEncoder` assigns."""
+        """Return the fold assignment, which exists only if a `FoldEncoder` encoded the block."""
         assert self.held_out is not None
         return self.held_out
 
 
-A = TypeVar("A", bound=Summed)
+A = TypeVar("A", bound=Summable)
 
 
 class EncodedQuery(Query[A]):
-    """A query of blocks whose target was encoded."""
+    """Base class for queries that run on blocks whose target has already been encoded."""
 
     __slots__ = ()
 
@@ -84,18 +88,18 @@ class EncodedQuery(Query[A]):
         return self.evaluate(EncodedBlock(block.X, *block.kept[TARGET]))
 
     def evaluate(self, block: EncodedBlock) -> A:
-        """Answer for one block."""
+        """Compute the result for one block."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class TargetEncoder(Step):
-    """Turns labels into class numbers, and multiplies sample weights by class weights."""
+    """Encodes labels as class indices and multiplies the sample weights by the class weights."""
 
-    # Sorted labels; None for a target of numbers. Shape (c,).
+    # The sorted class labels, shape (c,), or None for regression.
     classes: NDArray[np.generic] | None = None
-    class_weight: Array | None = None  # factor on the weights of each class's rows, shape (c,)
-    column: int = 0  # the column of y to use, where y has several
+    class_weight: Array | None = None  # multiplier of the sample weights for each class, shape (c,)
+    column: int = 0  # which column to use if y is 2-D
 
     name = TARGET
     reads = frozenset({"y", "sample_weight"})
@@ -106,7 +110,7 @@ class TargetEncoder(Step):
     def encode(
         self, y: NDArray[np.generic], sample_weight: NDArray[np.generic] | None
     ) -> EncodedTarget:
-        """Encode the target and the weights of some rows."""
+        """Encode the given targets and sample weights."""
         weight = aligned_weight(sample_weight)
         if y.ndim == 2:
             y = y[:, self.column]
@@ -123,15 +127,15 @@ class TargetEncoder(Step):
 
 
 def aligned_weight(sample_weight: NDArray[np.generic] | None) -> Array | None:
-    """Sample weights as aligned float64; arrays that came over the network may not be aligned."""
+    """Convert sample weights to aligned float64, since deserialized arrays may be unaligned."""
     return None if sample_weight is None else np.require(sample_weight, np.float64, ["C", "A"])
 
 
-# -- the facts ------------------------------------------------------------------------------------
+# -- the summary ----------------------------------------------------------------------------------
 
 
 class TargetKind(Enum):
-    """Whether the target has class labels or numbers, or there is none."""
+    """The type of target: class labels, continuous values, or none (unsupervised)."""
 
     CLASSES = "classes"
     NUMBERS = "numbers"
@@ -139,7 +143,7 @@ class TargetKind(Enum):
 
 
 class BlockClasses(NamedTuple):
-    """Labels of one block, the number of rows of each, and the first row of each; shape (c,)."""
+    """The classes in one block, with the row count and first row of each; shapes are (c,)."""
 
     block: int
     classes: NDArray[np.generic]
@@ -148,35 +152,55 @@ class BlockClasses(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
-    """Sums and bounds over the rows of one block, or of several."""
+class DataSummary:
+    """Summary statistics of the training data, computed in one pass before the solver starts.
+
+    `train` passes the summary of the whole dataset to ``make_solver``. The summaries of separate
+    blocks are merged with ``+``.
+
+    Examples
+    --------
+    >>> from dask_dml.core import CONVERGED, Estimator, RunParameters, Solver, State
+    >>> from dask_dml.core import train, with_parameters
+    >>> class Finished(Solver):
+    ...     def start(self):
+    ...         return State(reason=CONVERGED)
+    >>> @with_parameters
+    ... class Model(RunParameters, Estimator):
+    ...     pass
+    >>> def make_solver(summary):
+    ...     print(summary.n_rows, summary.mean.tolist(), summary.variance.tolist())
+    ...     return Finished()
+    >>> state = train(Model(), make_solver, [[1.0, 10.0], [3.0, 30.0]])
+    2 [2.0, 20.0] [1.0, 100.0]
+    """
 
     n_rows: int
     weight: float  # sum of the sample weights
-    # Weighted sums of the columns and of their squares, shape (p,).
+    # Weighted sum and weighted sum of squares of each feature, shape (p,).
     moment1: Array
     moment2: Array
-    # Least and largest values; inf and -inf without rows. Shape (p,).
+    # Minimum and maximum of each feature, shape (p,); inf and -inf if there are no samples.
     lower: Array
     upper: Array
-    classes: NDArray[np.generic]  # Sorted labels; empty for a target of numbers. Shape (c,).
-    # Rows and weight of each label, shape (c,).
+    classes: NDArray[np.generic]  # sorted class labels, shape (c,); empty for regression
+    # Number of samples and total sample weight of each class, shape (c,).
     class_rows: Array
     class_weight: Array
-    # Weighted sums of the target and of its squares; 0 for labels.
+    # Weighted sum and weighted sum of squares of the target; 0 for classification.
     target_moment1: float
     target_moment2: float
-    # Least target, its block, and its row in that block; inf for labels.
+    # The smallest target as (value, block, row in the block); the value is inf for classification.
     lowest_target: tuple[float, int, int] = (math.inf, -1, -1)
-    # One for each block with rows, in block order; empty for a target of numbers.
+    # Class counts of each non-empty block, in block order; empty for regression.
     class_runs: tuple[BlockClasses, ...] = ()
-    # Weighted sums of each column of a y of shape (n, T), and of its squares; empty for shape (n,).
+    # If y has shape (n, T), the weighted sum and sum of squares of each column; empty if y is 1-D.
     targets: tuple[Array, ...] = ()
     target: int = 0  # the column of y that the other attributes describe
-    # Sum over the blocks of ``target_moment1**2 / weight``, which tells how unlike their means are.
+    # Sum of ``target_moment1**2 / weight`` over the blocks, used for the between-block variance.
     squared_means: float = 0.0
-    longest_row: int = 0  # most values that a row stores, numbers and codes; 0 for dense rows
-    row_chunks: tuple[int, ...] = ()  # rows of each block
+    longest_row: int = 0  # maximum stored entries (numbers and codes) per row; 0 for dense data
+    row_chunks: tuple[int, ...] = ()  # number of rows in each block
 
     def __add__(self, other: Self) -> Self:
         classes = np.union1d(self.classes, other.classes)
@@ -203,26 +227,31 @@ class Survey:
 
     @property
     def heterogeneity(self) -> float:
-        """Measure how unlike the targets of different blocks are, from 0 to 1.
+        """How much the distribution of the target differs between blocks, from 0 to 1.
 
-        That is the share of the target's variance between blocks, or the largest difference between
-        the share of a class in a block and in all rows. Small blocks, which differ by chance, count
-        less.
+        For regression this is the fraction of the target's variance that lies between blocks. For
+        classification it is the largest difference between a class's frequency in one block and its
+        overall frequency. Small blocks are down-weighted, because they differ by chance.
         """
         if not len(self.classes):
             mean_square = self.target_moment1**2 / self.weight
             variance = self.target_moment2 - mean_square
             return (self.squared_means - mean_square) / variance if variance > 0.0 else 0.0
-        most, usual_rows = 0.0, self.n_rows / max(len(self.class_runs), 1)
+        largest, mean_rows = 0.0, self.n_rows / max(len(self.class_runs), 1)
         for block in self.class_runs:
             rows = np.zeros(len(self.classes))
             rows[np.searchsorted(self.classes, block.classes)] = block.rows
-            shares = rows / rows.sum() - self.class_rows / self.n_rows
-            most = max(most, float(np.abs(shares).max()) * min(rows.sum() / usual_rows, 1.0))
-        return most
+            differences = rows / rows.sum() - self.class_rows / self.n_rows
+            largest = max(
+                largest, float(np.abs(differences).max()) * min(rows.sum() / mean_rows, 1.0)
+            )
+        return largest
 
     def check_mean_target(self, name: str, power: float) -> None:
-        """Refuse a target that no Tweedie distribution of this power can have, for a model."""
+        """Raise a `DataError` if y is invalid for a Tweedie distribution with this power.
+
+        ``name`` identifies the model in the error message.
+        """
         lowest, block, row = self.lowest_target
         is_strict = power >= 2.0
         if power >= 1.0 and (lowest < 0.0 or (is_strict and lowest == 0.0)):
@@ -239,14 +268,14 @@ class Survey:
             )
 
     def split_targets(self) -> list[Self]:
-        """Make a survey for each column of y; a y of shape (n,) has one."""
+        """Return one summary per column of y, or just this summary if y is 1-D."""
         return [
             replace(self, target_moment1=moment1, target_moment2=moment2, target=number)
             for number, (moment1, moment2) in enumerate(map(np.ndarray.tolist, self.targets))
         ] or [self]
 
     def with_columns(self, blocks: Sequence[ColumnMoments]) -> Self:
-        """Insert the moments of column blocks, from left to right."""
+        """Return a copy with the feature statistics of the column blocks, given in column order."""
         names = ("moment1", "moment2", "lower", "upper")
         moments: dict[str, Any] = {
             name: np.concatenate([getattr(each, name) for each in blocks]) for name in names
@@ -259,31 +288,32 @@ class Survey:
 
     @property
     def mean(self) -> Array:
-        """Weighted means of the columns, shape (p,)."""
+        """Weighted mean of each feature, shape (p,)."""
         return self.moment1 / self.weight if self.weight > 0 else self.moment1
 
     @property
     def variance(self) -> Array:
-        """Weighted variances of the columns, shape (p,), and 0 for constant columns.
+        """Weighted variance of each feature, shape (p,); 0 for constant features.
 
-        A column very far from zero relative to its spread gets the variance of a uniform
-        distribution over its range.
+        If a feature's mean is so large relative to its spread that the variance is lost to
+        cancellation, the variance of a uniform distribution over its range is returned instead.
         """
         if self.weight <= 0:
             return np.zeros_like(self.moment2)
         square = self.moment2 / self.weight
         variance = square - self.mean**2
         spread = self.upper - self.lower
-        # A variance this small is rounding error of the subtraction. The range is still accurate.
+        # A variance this small is only rounding error from the subtraction, whereas the range is
+        # still accurate.
         return np.where((spread > 0.0) & (variance > 1e-12 * square), variance, spread**2 / 12.0)
 
 
-# -- the pass -------------------------------------------------------------------------------------
+# -- the query ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class SurveyQuery(Query[Survey]):
-    """Surveys all rows."""
+class DataSummaryQuery(Query[DataSummary]):
+    """Validates each block and computes its `DataSummary`."""
 
     kind: TargetKind
     feature_names: tuple[str, ...]
@@ -291,43 +321,43 @@ class SurveyQuery(Query[Survey]):
     reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
 
-    def __call__(self, block: Block) -> Survey:
-        return survey_block(self.kind, self.feature_names, *block[:4])
+    def __call__(self, block: Block) -> DataSummary:
+        return summarize_block(self.kind, self.feature_names, *block[:4])
 
     @property
     def label(self) -> str:
-        return "survey"
+        return "summary"
 
-    def phases(self, edges: tuple[int, ...]) -> SurveyPhases:
-        return SurveyPhases(self.kind, self.feature_names, edges)
+    def phases(self, edges: tuple[int, ...]) -> DataSummaryPhases:
+        return DataSummaryPhases(self.kind, self.feature_names, edges)
 
 
-def survey_block(
+def summarize_block(
     kind: TargetKind,
     feature_names: tuple[str, ...],
     block: int,
     X: BlockMatrix,
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
-) -> Survey:
-    """Survey one block, whose number messages name."""
+) -> DataSummary:
+    """Validate and summarize one block. ``block`` is its index, which errors report."""
     n_columns = X.shape[1]
     if n_columns != len(feature_names):
         raise DataError(
             f"X has {n_columns} columns in block {block}, expected {len(feature_names)} as in "
             "the other blocks: give all blocks the same columns"
         )
-    of_target, weight = TargetSurvey(kind)(Block(block, X, y, sample_weight), None)
-    moments = ColumnSurvey(feature_names, 0)(block, X, weight)
-    survey: Survey = of_target.with_columns([moments])
-    return replace(survey, longest_row=longest_row(X))
+    target_summary, weight = TargetSummaryPhase(kind)(Block(block, X, y, sample_weight), None)
+    moments = FeatureSummaryPhase(feature_names, 0)(block, X, weight)
+    summary: DataSummary = target_summary.with_columns([moments])
+    return replace(summary, longest_row=longest_row(X))
 
 
 @dataclass(frozen=True)
-class SurveyPhases:
-    """Surveys rows whose columns are split into blocks.
+class DataSummaryPhases:
+    """Computes the data summary when the features are split across column blocks.
 
-    Column blocks are sent the weights of the rows, and nothing about the target.
+    Column blocks receive the sample weights, but no information about the target.
     """
 
     kind: TargetKind
@@ -337,16 +367,16 @@ class SurveyPhases:
     has_scores = False
 
     def scores_phase(self, column_block: int) -> Any:
-        raise TypeError("a survey has no scores")
+        raise TypeError("a data summary has no scores")
 
-    def target_phase(self) -> TargetSurvey:
-        return TargetSurvey(self.kind)
+    def target_phase(self) -> TargetSummaryPhase:
+        return TargetSummaryPhase(self.kind)
 
-    def sums_phase(self, column_block: int) -> ColumnSurvey:
+    def sums_phase(self, column_block: int) -> FeatureSummaryPhase:
         first, stop = self.edges[column_block : column_block + 2]
-        return ColumnSurvey(self.feature_names[first:stop], first)
+        return FeatureSummaryPhase(self.feature_names[first:stop], first)
 
-    def merge(self, target_sums: Survey, column_sums: Sequence[ColumnMoments]) -> Survey:
+    def merge(self, target_sums: DataSummary, column_sums: Sequence[ColumnMoments]) -> DataSummary:
         return target_sums.with_columns(column_sums)
 
 
@@ -354,8 +384,8 @@ class SurveyPhases:
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnSurvey(Phase):
-    """Surveys a column block, whose first column has the number `first` among all columns."""
+class FeatureSummaryPhase(Phase):
+    """Validates and summarizes a column block. ``first`` is the index of its first column in X."""
 
     feature_names: tuple[str, ...]
     first: int
@@ -363,15 +393,16 @@ class ColumnSurvey(Phase):
     def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnMoments:
         values: Any = X
         if not isinstance(X, np.ndarray):
-            if defect := find_defect(X):
+            if defect := describe_defect(X):
                 form = "matrix of categories" if isinstance(X, CategoricalBlock) else "CSR matrix"
                 raise DataError(
-                    f"X of block {block} is not a valid {form}: it has {defect}. Build it anew, "
+                    f"X of block {block} is not a valid {form}: it has {defect}. Rebuild it, "
                     "for example from its source"
                 )
             values = X.numbers if isinstance(X, CategoricalBlock) else X.data
         moments = compute_moments(X, weight)
-        # A sum of finite values may overflow; then the sum of their squares does so too.
+        # Checking the sums of squares is enough: they are not finite if a value is NaN or
+        # infinite, or if the plain sum overflows.
         is_bad = ~np.isfinite(moments.moment2)
         if not is_bad.any():
             return moments
@@ -388,12 +419,12 @@ class ColumnSurvey(Phase):
     def _locate_not_finite(self, X: BlockMatrix, block: int) -> str:
         given: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
         if not scipy.sparse.issparse(given):
-            # The triplets of all values would take much memory.
+            # Zero out the finite values, so that the COO matrix below stays small.
             given = np.where(np.isfinite(given), 0.0, given)
-        found = scipy.sparse.coo_array(given)
-        is_bad = ~np.isfinite(found.data)
-        values = found.data[is_bad]
-        rows, columns = (numbers[is_bad] for numbers in found.coords)
+        entries = scipy.sparse.coo_array(given)
+        is_bad = ~np.isfinite(entries.data)
+        values = entries.data[is_bad]
+        rows, columns = (numbers[is_bad] for numbers in entries.coords)
         first = np.lexsort((rows, columns))[0]
         column, n_others = int(columns[first]), len(np.unique(columns)) - 1
         kind = "NaN" if np.isnan(values[first]) else "infinity"
@@ -409,8 +440,8 @@ class ColumnSurvey(Phase):
 
 
 @dataclass(frozen=True, slots=True)
-class TargetSurvey(Phase):
-    """Surveys target and weights, and returns the weights as the row values."""
+class TargetSummaryPhase(Phase):
+    """Validates and summarizes y and the sample weights, and returns the weights as row values."""
 
     kind: TargetKind
 
@@ -434,33 +465,33 @@ class TargetSurvey(Phase):
                 )
         none = np.empty(0)
         no_sums = (none, none, none, none, none, none, none, 0.0, 0.0)
-        survey = Survey(n_rows, total_weight, *no_sums, row_chunks=(n_rows,))
+        summary = DataSummary(n_rows, total_weight, *no_sums, row_chunks=(n_rows,))
         if self.kind is TargetKind.CLASSES:
-            survey = _add_classes(survey, y, weight, block)
+            summary = _add_classes(summary, y, weight, block)
         else:
-            survey = _add_numbers(survey, y, weight, block)
-        return TargetResult(survey, weight)
+            summary = _add_numbers(summary, y, weight, block)
+        return TargetResult(summary, weight)
 
 
 def _add_numbers(
-    survey: Survey, y: NDArray[np.generic], weight: Array | None, block: int
-) -> Survey:
+    summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
+) -> DataSummary:
     columns = y.T if y.ndim == 2 else [y]
     targets = tuple(_sum_target(column, weight, block) for column in columns)
     moment1, moment2 = targets[0].tolist()
-    row = int(np.argmin(columns[0])) if survey.n_rows else -1
+    row = int(np.argmin(columns[0])) if summary.n_rows else -1
     return replace(
-        survey,
+        summary,
         target_moment1=moment1,
         target_moment2=moment2,
-        lowest_target=(float(columns[0][row]) if survey.n_rows else math.inf, block, row),
+        lowest_target=(float(columns[0][row]) if summary.n_rows else math.inf, block, row),
         targets=targets if y.ndim == 2 else (),
-        squared_means=moment1 * (moment1 / survey.weight) if survey.weight > 0.0 else 0.0,
+        squared_means=moment1 * (moment1 / summary.weight) if summary.weight > 0.0 else 0.0,
     )
 
 
 def _sum_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Array:
-    """Return the weighted sums of a target and of its squares."""
+    """Return the weighted sum and the weighted sum of squares of a target."""
     try:
         moments = compute_moments(y[:, None], weight)
     except (TypeError, ValueError) as error:
@@ -468,7 +499,7 @@ def _sum_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Arr
             f"Input y of block {block} holds {y.dtype} values, and numbers are needed: {error}; "
             + TEXT_ADVICE
         ) from error
-    # The square of a finite value may be infinite.
+    # Even if all values are finite, their squares can overflow.
     if not np.isfinite(moments.moment2[0]):
         values = np.require(y, np.float64)
         _check_finite(values, block)
@@ -490,8 +521,8 @@ def _check_finite(y: NDArray[np.generic], block: int) -> None:
 
 
 def _add_classes(
-    survey: Survey, y: NDArray[np.generic], weight: Array | None, block: int
-) -> Survey:
+    summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
+) -> DataSummary:
     if y.dtype.kind == "f":
         _check_labels(y, block)
     try:
@@ -509,7 +540,7 @@ def _add_classes(
             "make all of them strings or all of them numbers, and drop missing ones"
         ) from error
     return replace(
-        survey,
+        summary,
         classes=classes,
         class_rows=class_rows,
         class_weight=class_weight,
@@ -518,7 +549,7 @@ def _add_classes(
 
 
 def _check_labels(y: NDArray[np.generic], block: int) -> None:
-    """Refuse floating labels that are not whole numbers."""
+    """Raise a `DataError` if floating-point class labels are not whole numbers."""
     _check_finite(y, block)
     bad = np.flatnonzero(y != np.trunc(y))
     if len(bad):
@@ -532,13 +563,14 @@ def _check_labels(y: NDArray[np.generic], block: int) -> None:
 def _count_labels(
     y: NDArray[np.generic], weight: Array | None
 ) -> tuple[NDArray[np.generic], Array, Array, NDArray[np.intp]]:
-    # The first rows nearly always show all labels, and comparing is faster than sorting.
+    # The first rows nearly always contain every class, and comparing y with each candidate is
+    # faster than sorting it.
     candidates = np.unique(y[:_FIRST_ROWS])
     if len(candidates) <= _MAX_CANDIDATES:
         rows, weights = np.zeros(len(candidates)), np.zeros(len(candidates))
         first = np.zeros(len(candidates), np.intp)
-        for start in range(0, len(y), _PIECE_ROWS):
-            part = slice(start, start + _PIECE_ROWS)
+        for start in range(0, len(y), _BATCH_ROWS):
+            part = slice(start, start + _BATCH_ROWS)
             for k, label in enumerate(candidates):
                 hit = y[part] == label
                 n_hits = np.count_nonzero(hit)

@@ -1,4 +1,4 @@
-"""Runs fits in this process, which is the default without a cluster."""
+"""The in-process executor, which is the default when there is no cluster."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from contextvars import copy_context
 from itertools import chain
 from typing import Any, TypeVar
 
-from dask_dml._data.block_source import Source, find_continuations, read_ahead
+from dask_dml._data.block_source import Source, list_continuations, read_ahead
 from dask_dml._distributed.load_balancer import choose_resident, group_reads
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import (
     Block,
+    ChainQuery,
     Executor,
-    PassedState,
     Query,
     RoundResult,
     ShardResult,
     Step,
     Stopwatch,
-    Summed,
+    Summable,
     TreeSum,
     check_aggregate,
     open_block,
@@ -31,23 +31,23 @@ from dask_dml._utils.resources import free_memory_bytes, n_cores
 
 logger = logging.getLogger(__name__)
 
-A = TypeVar("A", bound=Summed)
+A = TypeVar("A", bound=Summable)
 S = TypeVar("S")
 T = TypeVar("T")
 R = TypeVar("R")
 
 _WORKER = "local"
-_SHARDS_A_THREAD = 4
+_SHARDS_PER_THREAD = 4
 
 
 class LocalExecutor(Executor):
-    """Asks blocks on threads of this process; see `Executor`.
+    """Runs queries on a thread pool in this process; see `Executor`.
 
-    Blocks stay in memory if they fit. Otherwise as many stay as do, and the others are loaded again
-    in every round, while earlier ones are in use.
+    As many blocks as fit are kept in memory. The rest are reloaded in every round, and are
+    prefetched while earlier blocks are being processed.
 
-    - ``n_threads``: default: the cores that this process may use.
-    - ``memory_bytes``: memory for blocks. Default: half of the free memory.
+    - ``n_threads``: the size of the pool. Defaults to the number of cores available to the process.
+    - ``memory_bytes``: the memory budget for blocks. Defaults to half of the free memory.
     """
 
     def __init__(
@@ -59,32 +59,35 @@ class LocalExecutor(Executor):
         self._pool = ThreadPoolExecutor(self._n_threads, thread_name_prefix="dml-block")
         self._loaders = source.loaders()
         placed = dict.fromkeys(range(self._n_blocks), _WORKER)
-        self._read_with_previous = find_continuations(self._loaders)
+        self._read_with_previous = list_continuations(self._loaders)
         memory = {_WORKER: free_memory_bytes() // 2 if memory_bytes is None else memory_bytes}
-        self._stay = sorted(
+        self._resident = sorted(
             choose_resident(source.block_nbytes, placed, memory, self._read_with_previous)
         )
-        self.is_resident = len(self._stay) == self._n_blocks
-        self._blocks: dict[int, Block] = {}  # those in memory
+        self.is_resident = len(self._resident) == self._n_blocks
+        self._blocks: dict[int, Block] = {}  # the blocks that are in memory, by index
         self._steps: list[Step] = []
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
-        # Blocks that are read together go to one thread; those in memory may go to several.
-        together = group_reads(range(self._n_blocks), self._read_with_previous - set(self._stay))
-        shards_a_thread = 1 if query.is_joint or query.is_bulky else _SHARDS_A_THREAD
-        n_shards = min(len(together), shards_a_thread * self._n_threads)
-        edges = [shard * len(together) // n_shards for shard in range(n_shards + 1)]
+        # Blocks that are loaded by a single read must go to the same thread. Blocks that are
+        # already in memory can be spread freely.
+        read_groups = group_reads(
+            range(self._n_blocks), self._read_with_previous - set(self._resident)
+        )
+        shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
+        n_shards = min(len(read_groups), shards_per_thread * self._n_threads)
+        edges = [shard * len(read_groups) // n_shards for shard in range(n_shards + 1)]
 
-        def answer(shard: int) -> ShardResult[A]:
-            numbers = list(chain.from_iterable(together[edges[shard] : edges[shard + 1]]))
-            return query.answer_shard(self._n_blocks, self._open(numbers), _WORKER)
+        def evaluate(shard: int) -> ShardResult[A]:
+            numbers = list(chain.from_iterable(read_groups[edges[shard] : edges[shard + 1]]))
+            return query.evaluate_shard(self._n_blocks, self._open(numbers), _WORKER)
 
         total: TreeSum[A] = TreeSum(self._n_blocks)
         busy_s = 0.0
-        for result in self._map(answer, range(n_shards)):
+        for result in self._map(evaluate, range(n_shards)):
             total.update(result.nodes)
             busy_s += result.busy_s
         whole, times_s = query.finish(total.value), {_WORKER: busy_s / self._n_threads}
@@ -97,14 +100,14 @@ class LocalExecutor(Executor):
         self._blocks = {block.number: block for block in done}
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        # Blocks that are not in memory yet are read ahead, and not kept.
-        passed = PassedState(function, state)
+        # Blocks that are not in memory yet are prefetched and discarded after use.
+        passed = ChainQuery(function, state)
         check_aggregate(passed, self.source)
-        last: S = passed.answer_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
+        last: S = passed.evaluate_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
         return last
 
     def open_network(self, transport: str) -> Any:
-        # Late, since fits in step do without wires.
+        # Imported lazily, because synchronous fits do not need the transport layer.
         from dask_dml._asynchronous.runner import LocalNetwork
 
         return nullcontext(LocalNetwork())
@@ -117,14 +120,14 @@ class LocalExecutor(Executor):
         self._blocks = {}
 
     def _load(self) -> None:
-        """Load the blocks that stay, if this is the first call."""
+        """Load the resident blocks into memory on first use."""
         if not self._blocks:
-            together = group_reads(self._stay, self._read_with_previous)
-            loaded = self._map(lambda numbers: list(self._open(numbers)), together)
+            read_groups = group_reads(self._resident, self._read_with_previous)
+            loaded = self._map(lambda numbers: list(self._open(numbers)), read_groups)
             self._blocks = {block.number: block for block in chain.from_iterable(loaded)}
 
     def _map(self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
-        # In the caller's context, where user code may look for its client or worker.
+        # Run in a copy of the caller's context, so that user code can find its client or worker.
         calls = [(copy_context(), item) for item in items]
         return self._pool.map(lambda call: call[0].run(function, call[1]), calls)
 

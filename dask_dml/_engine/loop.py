@@ -1,4 +1,4 @@
-"""The loop of every fit that goes in rounds, for all kinds of models, and its events."""
+"""The training loop shared by all iterative models, and the events that it emits."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.checkpoint import CheckpointKeeper, Progress
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.checkpoint import CheckpointManager, Progress
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
 from dask_dml.errors import FitError
@@ -17,57 +17,119 @@ from dask_dml.errors import FitError
 
 @dataclass(frozen=True, slots=True)
 class RunSpec:
-    """Description of a run for listeners."""
+    """Describes a fit: its solver, the size of its data and its stopping criteria.
 
-    run_id: str  # unique identifier, which all tasks and messages of the run carry
+    Callbacks receive it as the ``run`` attribute of `FitStarted`, `RoundEnded` and `FitEnded`.
+
+    Examples
+    --------
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> events = []
+    >>> model = LogisticRegression(max_iter=50, callbacks=[events.append])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
+    >>> run = events[-1].run
+    >>> run.n_rows, run.n_columns, run.max_iter
+    (4, 1, 50)
+    """
+
+    run_id: str  # unique ID attached to every task and message of the run
     solver: str
     loss: str
     n_rows: int
     n_columns: int
     n_blocks: int
     max_iter: int
-    tol: float  # at most 0 if the fit has no such goal, and all rounds are planned
-    why: str = ""  # reason for the choice of the solver
+    tol: float  # 0 or less if there is no tolerance, and the fit runs for all max_iter iterations
+    why: str = ""  # why this solver was chosen
 
 
 @dataclass(frozen=True, slots=True)
 class StageStarted:
-    """Work begins that is no round, such as "reading the rows"."""
+    """Emitted when a stage other than the training rounds starts, such as "reading the rows".
 
-    estimator: str  # or transformer, by the name of its class
+    Examples
+    --------
+    >>> from dask_dml.callbacks import StageStarted
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> events = []
+    >>> model = LogisticRegression(callbacks=[events.append])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
+    >>> next(event for event in events if isinstance(event, StageStarted))
+    StageStarted(estimator='LogisticRegression', what='reading the rows')
+    """
+
+    estimator: str  # class name of the estimator or transformer
     what: str
 
 
 @dataclass(frozen=True, slots=True)
 class FitStarted:
-    """A fit begins its rounds."""
+    """Emitted after the data summary has been computed, just before the first round.
+
+    Examples
+    --------
+    >>> from dask_dml.callbacks import FitStarted
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> def announce(event):
+    ...     if isinstance(event, FitStarted):
+    ...         print(f"{event.run.n_rows} samples, starting at round {event.first_round}")
+    >>> model = LogisticRegression(callbacks=[announce])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
+    4 samples, starting at round 0
+    """
 
     run: RunSpec
-    survey: RoundResult[Survey]
-    first_round: int = 0  # 0, or the round after the checkpoint
+    summary: RoundResult[DataSummary]
+    first_round: int = 0  # 0 unless the fit resumes from a checkpoint
 
 
 @dataclass(frozen=True, slots=True)
 class RoundEnded:
-    """One round is over."""
+    """Emitted after each round of a fit.
+
+    Examples
+    --------
+    >>> from dask_dml.callbacks import RoundEnded
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> objectives = []
+    >>> def record(event):
+    ...     if isinstance(event, RoundEnded):
+    ...         objectives.append(event.objective)
+    >>> model = LogisticRegression(callbacks=[record])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
+    >>> objectives == model.history_["objective"].tolist()
+    True
+    """
 
     run: RunSpec
-    round: int  # counted from 0
+    round: int  # zero-based
     order: int  # highest derivative that was computed: 1 for the gradient, 2 for the Hessian
-    what: str  # the request in words
-    objective: float  # at the evaluated point; in the last round at the result
-    # Upper bound of the relative gap at the solver's best point; nan while there is none.
+    what: str  # human-readable description of the query
+    objective: float  # at the evaluated point, or at the final solution in the last round
+    # Upper bound on the relative optimality gap at the solver's best point; nan if not yet known.
     gap: float
-    n_iter: int  # accepted steps so far
-    passes: float  # passes over the full data so far, the survey included
+    n_iter: int  # number of accepted steps so far
+    passes: float  # passes over the full data so far, including the data summary
     result: RoundResult[Any]
-    share: float = 1.0  # share of the rows that were evaluated
-    held_out: float = math.nan  # the objective on held-out rows, if there are some
+    share: float = 1.0  # fraction of the samples that were evaluated
+    held_out: float = math.nan  # objective on the validation set; nan if there is none
 
 
 @dataclass(frozen=True, slots=True)
 class FitEnded:
-    """A fit has stopped, and why."""
+    """Emitted when a fit stops, with the reason and the final optimality gap.
+
+    Examples
+    --------
+    >>> from dask_dml.callbacks import FitEnded
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> def report(event):
+    ...     if isinstance(event, FitEnded):
+    ...         print(event.reason)
+    >>> model = LogisticRegression(callbacks=[report])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
+    converged
+    """
 
     run: RunSpec
     reason: str
@@ -75,56 +137,54 @@ class FitEnded:
 
 
 Event = StageStarted | FitStarted | RoundEnded | FitEnded
-Listener = Callable[[Event], object]
+Callback = Callable[[Event], object]
 
 
-def pass_to_all(listeners: Sequence[Listener]) -> Listener:
-    """Return a listener that passes each event on to several others."""
+def combine_callbacks(callbacks: Sequence[Callback]) -> Callback:
+    """Return a callback that forwards each event to all of the given callbacks."""
 
-    def pass_on(event: Event) -> None:
-        for listener in listeners:
-            listener(event)
+    def forward(event: Event) -> None:
+        for callback in callbacks:
+            callback(event)
 
-    return pass_on
+    return forward
 
 
 def run(
     solver: Solver[S],
     executor: Executor,
     spec: RunSpec,
-    survey: RoundResult[Survey],
-    listeners: Sequence[Listener],
+    summary: RoundResult[DataSummary],
+    callbacks: Sequence[Callback],
     passes: float = 1.0,
-    keeper: CheckpointKeeper | None = None,
+    checkpoints: CheckpointManager | None = None,
 ) -> tuple[S, float]:
-    """Run rounds until the solver has a reason to stop.
+    """Run rounds until the solver stops, and return its final state and the number of data passes.
 
-    Returns its last state, and the passes over the full data.
-
-    - ``listeners``: each is called with every event, in this thread. An exception in one ends the
+    - ``callbacks``: called with every event, in this thread. An exception in a callback aborts the
       fit.
-    - ``passes``: passes over the full data so far, the survey included.
-    - ``keeper``: writes checkpoints. If it found an earlier one, the rounds continue from it.
+    - ``passes``: passes over the full data so far, including the data summary.
+    - ``checkpoints``: writes the checkpoints. If it found an existing one, training resumes there.
 
-    FitError says that numbers overflow, or that the cluster could not finish a round.
-    IncompatibleError says that the checkpoint belongs to other data.
+    Raises `FitError` on numerical overflow or if the cluster cannot finish a round, and
+    `IncompatibleError` if the checkpoint was written for different data.
     """
-    emit = pass_to_all(listeners)
-    progress = None if keeper is None else keeper.restore(solver)
+    emit = combine_callbacks(callbacks)
+    progress = None if checkpoints is None else checkpoints.restore(solver)
     n_rounds, n_steps = 0, 0
-    if keeper is None or progress is None:
+    if checkpoints is None or progress is None:
         with single_threaded_blas():
             state = solver.start()
     else:
         state, n_rounds, passes_before = progress
         n_steps = _do_steps(solver, executor, state, 0)
-        survey, spent = keeper.recognise_rows(solver, executor, survey, progress)
+        summary, spent = checkpoints.verify_row_order(solver, executor, summary, progress)
         passes += passes_before + spent
-    emit(FitStarted(spec, survey, n_rounds))
+    emit(FitStarted(spec, summary, n_rounds))
     results: list[RoundResult[Any]] = []
     while not state.reason:
         n_steps = _do_steps(solver, executor, state, n_steps)
-        # The bits of the solver's own products depend on the number of BLAS threads.
+        # The solver's own matrix products would round differently with more BLAS threads.
         with single_threaded_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
@@ -134,20 +194,20 @@ def run(
         except FitError as error:
             raise FitError(str(error), spec.run_id, n_rounds) from None
         if state.is_between:
-            results[-1] = replace(results[-1], total=None)  # frees memory for the next answer
+            results[-1] = replace(results[-1], total=None)  # free memory for the next result
             continue
         share = query.share if len(results) == 1 else 1.0
         result, results = join_results(results), []
         n_rounds += 1
         passes += result.passes
-        if keeper is not None:
-            keeper.progress = Progress(state, n_rounds, passes)
+        if checkpoints is not None:
+            checkpoints.progress = Progress(state, n_rounds, passes)
         emit(
             RoundEnded(
                 run=spec,
                 round=n_rounds - 1,
                 order=query.order,
-                what=query.what if result.passes else f"{query.what}, from the survey",
+                what=query.what if result.passes else f"{query.what}, from the data summary",
                 objective=state.value,
                 gap=state.gap,
                 n_iter=state.n_iter,
@@ -157,15 +217,15 @@ def run(
                 held_out=state.held_out,
             )
         )
-        if keeper is not None:
-            keeper.write_if_due()
+        if checkpoints is not None:
+            checkpoints.write_if_due()
     is_planned = state.reason == MAX_ITER and spec.tol <= 0.0
     emit(FitEnded(spec, ALL_ROUNDS if is_planned else state.reason, state.gap))
     return state, passes
 
 
 def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> int:
-    """Have all blocks do the steps that are new, and return the number of all."""
+    """Run the solver's new steps on all blocks, and return the total number of steps so far."""
     steps = solver.steps(state)
     for number in range(n_done, len(steps)):
         if number == 0 or steps[number] is not steps[number - 1]:
@@ -174,7 +234,7 @@ def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> i
 
 
 def join_results(results: Sequence[RoundResult[Any]]) -> RoundResult[Any]:
-    """Return the last result, with the cost of all."""
+    """Return the last result, with the time, bytes, faults and passes of all results combined."""
     busy_s: dict[str, float] = {}
     for result in results:
         for worker, time_s in result.busy_s.items():

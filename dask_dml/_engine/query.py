@@ -1,10 +1,11 @@
-"""Queries, which every block answers, and steps, whose values every block keeps.
+"""Queries, which are evaluated on every block and summed, and steps, which cache per-block values.
 
-A `Query` is a function of a block. Its answers add up in the order of the blocks, so that the sum
-has the same bits wherever blocks are. A `Step` computes a value that every block keeps from then
-on. If the worker of a block is lost, another one repeats the steps.
+A `Query` is a function of a block. Its results are summed in a fixed order, so the total is
+bit-for-bit identical no matter which worker holds which block. A `Step` computes a value that is
+then cached with each block. If a worker is lost, its replacement recomputes the steps.
 
-An executor asks queries and has steps done: `local` in this process, `workers` on a Dask cluster.
+An `Executor` runs queries and steps: `LocalExecutor` in this process, and `ClusterExecutor` on a
+Dask cluster.
 """
 
 from __future__ import annotations
@@ -27,62 +28,86 @@ from dask_dml.errors import IncompatibleError
 Node = tuple[int, int]
 
 
-class Summed(Protocol):
-    """Sums over rows, which can be added to others of their type, and sent."""
+class Summable(Protocol):
+    """Protocol for query results, which support ``+`` and report their size in bytes."""
 
     def __add__(self, other: Any, /) -> Any: ...
     @property
     def nbytes(self) -> int: ...
 
 
-A = TypeVar("A", bound=Summed)
+A = TypeVar("A", bound=Summable)
 S = TypeVar("S")
-S_co = TypeVar("S_co", bound=Summed, covariant=True)
+S_co = TypeVar("S_co", bound=Summable, covariant=True)
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-# Parts of a block that queries and steps read.
+# The default for ``reads``: a query or step needs every field of the block.
 EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
-# Minimum size of a group, such as a cluster, whose sums may leave a party's block. Sums over one or
-# two rows would reveal their values.
+# Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
+# least this many rows. Sums over one or two rows would reveal the individual values.
 MIN_GROUP_ROWS = 3
 
 
 class Block(NamedTuple):
-    """A block of rows."""
+    """A contiguous range of rows of the data, as passed to a `Query` or a `Step`.
 
-    number: int  # counted from 0
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.core import Block
+    >>> block = Block(0, X=np.ones((3, 2)), y=np.array([0, 1, 0]))
+    >>> block.number, block.X.shape, block.sample_weight
+    (0, (3, 2), None)
+    """
+
+    number: int  # zero-based index of the block
     X: Any  # shape (n, p): a NumPy array, a CSR matrix or a `CategoricalBlock`
-    y: Any = None  # shape (n,) or (n, T), as it was given
+    y: Any = None  # shape (n,) or (n, T), as passed by the user
     sample_weight: Any = None  # shape (n,), or None
-    kept: Mapping[str, Any] = {}  # results of the steps so far, by their names
+    kept: Mapping[str, Any] = {}  # cached results of the steps so far, keyed by step name
 
     def after(self, steps: Iterable[Step]) -> Block:
-        """Return the block with the results of further steps."""
+        """Run the steps in order and return a block with their results added to ``kept``."""
         block = self
         for step in steps:
             block = block._replace(kept={**block.kept, step.name: step(block)})
         return block
 
 
-class Sent:
-    """Base of dataclasses that travel between processes."""
+class Payload:
+    """Base class for dataclasses that are sent between processes."""
 
     __slots__ = ()
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the fields."""
+        """Total size of the fields in bytes."""
         return count_bytes(values_of(self))
 
 
 class Step:
-    """A value that every block keeps, such as the encoded target of its rows.
+    """Computes a value that is cached with each block, such as its encoded target.
 
-    A subclass is a dataclass, whose fields are sent to the workers.
+    Subclasses are dataclasses, and their fields are sent to the workers. They can override two
+    class attributes:
 
-    - ``name``: key of the value in `Block.kept`. A later step of this name replaces it.
-    - ``reads``: parts of the block that the step needs. The others may be missing.
+    - ``name``: the key of the value in `Block.kept`. A later step with the same name replaces it.
+    - ``reads``: the fields of the block that the step needs. The other fields may be missing.
+
+    Examples
+    --------
+    >>> from dataclasses import dataclass
+    >>> import numpy as np
+    >>> from dask_dml.core import Block, Step
+    >>> @dataclass(frozen=True)
+    ... class RowNorms(Step):
+    ...     name = "norms"
+    ...     def __call__(self, block):
+    ...         return np.linalg.norm(block.X, axis=1)
+    >>> block = Block(0, np.array([[3.0, 4.0], [0.0, 2.0]])).after([RowNorms()])
+    >>> block.kept["norms"].tolist()
+    [5.0, 2.0]
     """
 
     __slots__ = ()
@@ -91,47 +116,62 @@ class Step:
     reads = EVERYTHING
 
     def __call__(self, block: Block) -> Any:
-        """Compute the value of a block."""
+        """Compute the value to cache for one block."""
         raise NotImplementedError
 
     def for_block(self, number: int) -> Step:
-        """Return what has to be sent to one block."""
+        """Return the step to send to one block. Subclasses can drop data meant for other blocks."""
         return self
 
 
 @dataclass(frozen=True, slots=True)
-class ShardResult(Sent, Generic[A]):
-    """The answers of some neighbouring blocks."""
+class ShardResult(Payload, Generic[A]):
+    """The partial sums of a query over one shard, which is a group of neighbouring blocks."""
 
-    nodes: list[tuple[Node, A]]  # nodes of the tree that adds up all blocks
+    nodes: list[tuple[Node, A]]  # partial sums, as nodes of a `TreeSum`
     busy_s: float
     worker: str
-    blas: str = ""  # name of the BLAS that was used; empty for none
+    blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
 
 
-class Query(Sent, Generic[A]):
-    """A function of a block whose answers can be added, such as a `SumRecord`.
+class Query(Payload, Generic[A]):
+    """A function of a block whose results are summed over all blocks.
 
-    A subclass is a dataclass, whose fields are sent to the workers.
+    The result must support ``+``, as a `SumRecord` does. Subclasses are dataclasses, and their
+    fields are sent to the workers. They can override these class attributes:
 
-    - ``reads``: parts of the block that the query needs. The others may be missing.
-    - ``is_aggregate``: whether the answer holds only totals over rows: no rows, no sample of them,
-      and no value for each row. Other queries are refused on parties' data. It is not inherited,
-      since a subclass may add to the answer.
-    - ``is_joint``: whether all shards have to run at the same time, and need each other.
-    - ``is_bulky``: whether answers are so large that there should be few, which do not go by way of
-      the scheduler.
-    - ``stays``: whether the answer stays with the worker that has it, for a later query.
-    - ``keeps_parts``: if columns lie in several places, whether each keeps its own sum, for
-      `ColumnPartBlocks.reduce_parts`.
+    - ``reads``: the fields of the block that the query needs. The other fields may be missing.
+    - ``is_aggregate``: whether the result contains only totals over rows, and no raw rows, sampled
+      rows or per-row values. Only aggregate queries may run on federated data. The flag is not
+      inherited, because a subclass might add to the result.
+    - ``is_collective``: whether the shards depend on each other and must all run at the same time.
+    - ``is_bulky``: whether the results are large. The executor then uses fewer shards and does not
+      route the results through the scheduler.
+    - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
+    - ``keeps_parts``: if the features are split across workers, whether each worker keeps the sum
+      for its own columns, so that it can reduce that sum locally later.
+
+    Examples
+    --------
+    >>> from dataclasses import dataclass
+    >>> import numpy as np
+    >>> from dask_dml.core import Block, Query
+    >>> @dataclass(frozen=True)
+    ... class CountAbove(Query):
+    ...     threshold: float
+    ...     is_aggregate = True
+    ...     def __call__(self, block):
+    ...         return (block.X > self.threshold).sum(axis=0)
+    >>> CountAbove(1.5)(Block(0, np.array([[1.0, 2.0], [3.0, 4.0]]))).tolist()
+    [1, 2]
     """
 
     __slots__ = ()
 
     reads = EVERYTHING
-    is_joint = False
+    is_collective = False
     is_bulky = False
-    stays = False
+    is_kept_on_worker = False
     keeps_parts = False
     is_aggregate = False
 
@@ -141,84 +181,86 @@ class Query(Sent, Generic[A]):
             cls.is_aggregate = False
 
     def __call__(self, block: Block) -> A:
-        """Answer for one block."""
+        """Compute the result for one block."""
         raise NotImplementedError
 
     @property
     def label(self) -> str:
-        """Name of such queries in the Dask dashboard. They take about equally long."""
+        """Task name in the Dask dashboard. Queries that share a label should take similar time."""
         return type(self).__name__.lower().removesuffix("query")
 
     @property
     def what(self) -> str:
-        """The query in words, for ``history_``."""
+        """Human-readable description of the query, shown in ``history_``."""
         return self.label
 
     @property
     def order(self) -> int:
-        """Highest derivative that is computed, for ``history_``."""
+        """Order of the highest derivative that the query computes, shown in ``history_``."""
         return 0
 
     @property
     def share(self) -> float:
-        """Share of the rows that is used."""
+        """Fraction of the rows that the query uses."""
         return 1.0
 
     @property
-    def brief(self) -> Self:
-        """The query without what blocks know that have answered those before.
+    def delta(self) -> Self:
+        """A smaller version of the query that omits what blocks cached from earlier queries.
 
-        Other blocks raise an error, and are asked again with the whole query.
+        A block that missed those queries raises an error, and the executor retries it with the full
+        query.
         """
         return self
 
     @property
-    def answer_nbytes(self) -> int:
-        """Estimated bytes of an answer, if it may have more than some megabytes."""
+    def result_nbytes(self) -> int:
+        """Estimated size of a result in bytes. Override this if it can exceed a few megabytes."""
         return 0
 
     def finish(self, total: A) -> A:
-        """Complete the sum over all blocks."""
+        """Post-process the total over all blocks."""
         return total
 
     def phases(self, edges: tuple[int, ...]) -> Phases[A]:
-        """Split the query for rows whose columns lie in several places, between these edges."""
+        """Split the query into phases, for features partitioned at the column offsets ``edges``."""
         raise TypeError(f"{type(self).__name__} needs all columns of a row in one place")
 
-    def answer_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
-        """Answer for the blocks of a shard, which may be loaded one after the other.
+    def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
+        """Evaluate the query on the blocks of one shard, which may be loaded lazily.
 
-        ``n_blocks`` is the number of all blocks, and ``worker`` the address of this process.
+        ``n_blocks`` is the total number of blocks in the dataset, and ``worker`` is the address of
+        this process.
         """
         watch, uses = Stopwatch(), blas_uses()
         total: TreeSum[A] = TreeSum(n_blocks)
         for block in blocks:
             is_whole = not isinstance(block.X, ColumnBlocks)
-            answer = self(block) if is_whole else evaluate_in_phases(self, block)
-            total.add((0, block.number), answer)
+            result = self(block) if is_whole else evaluate_in_phases(self, block)
+            total.add((0, block.number), result)
         blas = blas_name() if blas_uses() > uses else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
 
 
 @dataclass(frozen=True, slots=True)
 class RoundResult(Generic[T_co]):
-    """Sum of a query over all blocks, and its cost."""
+    """The total of a query over all blocks, and what it cost to compute."""
 
     total: T_co
     seconds: float  # wall time
-    busy_s: dict[str, float]  # computing time of each worker
-    nbytes: int  # bytes that were sent between processes; 0 in one process
-    faults: tuple[FaultEvent, ...] = ()  # events of the workers during this round
+    busy_s: dict[str, float]  # compute time of each worker
+    nbytes: int  # bytes sent between processes; 0 for a local fit
+    faults: tuple[FaultEvent, ...] = ()  # fault events during this round
     passes: float = 1.0  # passes over the full data
-    placement: Mapping[int, str] | None = None  # worker of each block; None in one process
+    placement: Mapping[int, str] | None = None  # maps block to worker; None for a local fit
 
 
 class Executor:
-    """Asks queries of all blocks of a source. Call `close` also after an error.
+    """Runs queries on all blocks of a source. Always call `close`, even after an error.
 
-    An executor may stand around an ``inner`` one, and change how it answers: the methods that it
-    does not define are those of the inner one. ``is_resident`` says whether all blocks stay in
-    memory, and are not read again in every pass.
+    This base class delegates every method to an ``inner`` executor, so a wrapper only overrides
+    the methods that it changes. ``is_resident`` is True if all blocks stay in memory instead of
+    being re-read in every pass.
     """
 
     source: Source
@@ -229,29 +271,29 @@ class Executor:
         self.source, self.is_resident = inner.source, inner.is_resident
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
-        """Ask every block, and add up the answers.
+        """Evaluate a query on every block and sum the results.
 
-        An error names ``round``, the number in the history; -1 is a query outside of the rounds.
+        ``round`` is the round number that error messages report; -1 means outside the loop.
         """
         return self.inner.ask(query, round)
 
     def derive(self, step: Step) -> None:
-        """Have every block compute a value and keep it."""
+        """Run a step on every block and cache its result with the block."""
         self.inner.derive(step)
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        """Pass a state from block to block, in order, and return the last one.
+        """Fold a function over the blocks in order, starting from ``state``; return the last state.
 
-        The function gets a copy of the state, which it may change.
+        The function receives a copy of the state, so it may modify it in place.
         """
         return self.inner.chain(function, state)
 
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network of members that train together; see `members.hosting`."""
+        """Open the network over which peers train asynchronously; see `_asynchronous.runner`."""
         return self.inner.open_network(transport)
 
     def publish(self, event: FaultEvent) -> None:
-        """Log an event that the fit itself noticed, and publish it on the cluster."""
+        """Log a fault event that the driver detected, and publish it on the cluster."""
         self.inner.publish(event)
 
     def close(self) -> None:
@@ -260,24 +302,27 @@ class Executor:
 
 
 def check_aggregate(query: Query[Any], source: Source) -> None:
-    """Refuse a query of parties' data, unless it is declared an aggregate."""
+    """Raise an `IncompatibleError` if a non-aggregate query is about to run on federated data."""
     if source.columns.is_owned and not query.is_aggregate:
-        parties = ", ".join(map(repr, filter(None, source.columns.all_owners)))
+        parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
         raise IncompatibleError(
-            f"the data of {parties} must stay with their owners, and the query "
+            f"the data of {parties} must stay with their parties, and the query "
             f"{type(query).__name__} ({query.what}) is not declared an aggregate: choose a method "
-            "that needs only sums over rows. If this is your own query, and its answer holds no "
+            "that needs only sums over rows. If this is your own query, and its result holds no "
             "rows and no value for each row, set is_aggregate = True in its class"
         )
 
 
-class KnownSums(Executor):
-    """Knows the answer to the first round from the survey, if the query is of some kind."""
+class PrecomputedSums(Executor):
+    """Skips the first round's pass over the data if the data summary already computed its result.
 
-    def __init__(self, inner: Executor, kind: type, known: Any, survey: RoundResult[Any]) -> None:
+    ``known`` is returned only if the query of round 0 is an instance of ``kind``.
+    """
+
+    def __init__(self, inner: Executor, kind: type, known: Any, summary: RoundResult[Any]) -> None:
         super().__init__(inner)
         self._kind = kind
-        self._known = RoundResult(known, survey.seconds, survey.busy_s, 0, passes=0.0)
+        self._known = RoundResult(known, summary.seconds, summary.busy_s, 0, passes=0.0)
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         is_known = round == 0 and isinstance(query, self._kind)
@@ -285,17 +330,17 @@ class KnownSums(Executor):
 
 
 @dataclass(frozen=True, slots=True)
-class PassedState(Query[Any]):
-    """Passes a state through some neighbouring blocks; see `Executor.chain`."""
+class ChainQuery(Query[Any]):
+    """Folds a function over the blocks of one shard; see `Executor.chain`."""
 
     function: Callable[[Any, Block], Any]
-    state: Any  # before the first of them; on a cluster, also the future of one
+    state: Any  # state before the shard's first block; on a cluster it may be a future
 
-    is_joint = True  # none of the blocks can be tried alone
-    stays = True
+    is_collective = True  # a single block cannot be retried on its own
+    is_kept_on_worker = True
 
-    def answer_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> Any:
-        # The worker keeps the state, and another attempt may need it as it was.
+    def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> Any:
+        # Work on a copy: the worker keeps the input state, and a retry needs it unmodified.
         state = deepcopy(self.state)
         for block in blocks:
             state = self.function(state, block)
@@ -303,19 +348,19 @@ class PassedState(Query[Any]):
 
 
 def open_block(number: int, block: Block | RawBlock, steps: Iterable[Step]) -> Block:
-    """Return a block that is in memory as it is; one that was read repeats all steps."""
+    """Return an in-memory block unchanged, or rerun all steps on a block that was just loaded."""
     return block if isinstance(block, Block) else Block(number, *block).after(steps)
 
 
 def cut_block(
     number: int, X: Any, y: Any, sample_weight: Any, rows: RowRange, kept: Mapping[str, Any] | None
 ) -> Block:
-    """Return a block that is some rows of a chunk."""
+    """Create a block from a range of rows of a chunk."""
     return Block(number, *slice_block(RawBlock(X, y, sample_weight), rows), kept or {})
 
 
 class Stopwatch:
-    """Measures the wall time since its construction."""
+    """Measures the wall time since it was created."""
 
     def __init__(self) -> None:
         self._started_s = time.perf_counter()
@@ -329,10 +374,21 @@ class Stopwatch:
 # -- sums -----------------------------------------------------------------------------------------
 
 
-class SumRecord(Sent):
-    """Base of dataclasses whose fields are sums, which are added one by one.
+class SumRecord(Payload):
+    """Base class for dataclasses of sums. Adding two records adds them field by field.
 
-    A field that is None in one record, because nobody asked for it, is None in the total.
+    A field that is None in either record, because it was not requested, is None in the total.
+
+    Examples
+    --------
+    >>> from dataclasses import dataclass
+    >>> from dask_dml.core import SumRecord
+    >>> @dataclass(frozen=True)
+    ... class Totals(SumRecord):
+    ...     n_samples: int
+    ...     loss: float
+    >>> Totals(2, 0.5) + Totals(3, 1.0)
+    Totals(n_samples=5, loss=1.5)
     """
 
     __slots__ = ()
@@ -342,7 +398,7 @@ class SumRecord(Sent):
 
 
 def values_of(record: Any) -> tuple[Any, ...]:
-    """Return the fields of a dataclass; others have none."""
+    """Return the field values of a dataclass, or an empty tuple for any other object."""
     kind: type = type(record)
     return tuple([getattr(record, name) for name in _field_names(kind)])
 
@@ -359,7 +415,7 @@ def _add(a: Any, b: Any) -> Any:
 
 
 def count_bytes(value: Any) -> int:
-    """Count the bytes of texts, arrays and others that tell them, also in containers."""
+    """Return the total size of the strings and objects with ``nbytes`` in nested containers."""
     if isinstance(value, dict):
         value = value.values()
     elif not isinstance(value, tuple | list):
@@ -368,12 +424,13 @@ def count_bytes(value: Any) -> int:
 
 
 class TreeSum(Generic[T]):
-    """A sum over blocks, with the same bits whichever worker adds which blocks in which order.
+    """A deterministic sum over blocks, whichever worker adds which blocks in whatever order.
 
-    Floating-point addition is not associative, so sums follow a binary tree over the block numbers.
-    Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to ``(i + 1) * 2**level``: its left
-    child plus its right child. A worker adds siblings that it has both of and sends the remaining
-    nodes; whoever receives them goes on.
+    Floating-point addition is not associative, so the additions follow a fixed binary tree over the
+    block indices. Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to
+    ``(i + 1) * 2**level``, computed as its left child plus its right child. A worker merges every
+    pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
+    reduction.
 
     Examples
     --------
@@ -392,7 +449,7 @@ class TreeSum(Generic[T]):
         self._nodes: dict[Node, Any] = {}
 
     def add(self, node: Node, value: T) -> None:
-        """Add the value of one node, and then all siblings that are complete."""
+        """Insert a node, and merge it with its sibling for as long as the sibling is present."""
         level, index = node
         if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
             raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
@@ -419,32 +476,33 @@ class TreeSum(Generic[T]):
 
     @property
     def nodes(self) -> list[tuple[Node, T]]:
-        """The remaining nodes, in block order."""
+        """The nodes that have not been merged yet, in block order."""
         return sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
 
     @property
     def value(self) -> T:
-        """Sum over all blocks, which must all have been added."""
+        """The sum over all blocks. Raises a ValueError if a block is still missing."""
         if (self._top, 0) not in self._nodes:
             raise ValueError(f"some of {self.n_blocks} blocks have not been added")
         whole: T = self._nodes[self._top, 0]
         return whole
 
 
-# -- rows whose columns lie in several places -----------------------------------------------------
+# -- features split across column blocks ----------------------------------------------------------
 
 
 class TargetResult(NamedTuple):
-    """Result of the second phase: sums, and a value for each row that column blocks need."""
+    """Result of the target phase: its sums, and the per-row values for the column blocks."""
 
     sums: Any
     row_values: Array | None
 
 
-class Phase(Sent):
-    """Base of the functions that are sent to the workers of targets and column blocks.
+class Phase(Payload):
+    """Base class for the callables that are sent to the workers with the target or a column block.
 
-    ``own_field`` is the field in which a column block puts the value that it has computed before.
+    If ``own_field`` is set, it names the field that is filled in with the value that the worker
+    computed earlier for its own columns.
     """
 
     __slots__ = ()
@@ -453,35 +511,36 @@ class Phase(Sent):
 
 
 class Phases(Protocol[S_co]):
-    """A computation on rows whose columns are split into blocks, in three phases.
+    """A three-phase computation on data whose features are split across column blocks.
 
-    1. Each column block computes its part of the scores, if the computation ``has_scores``.
-    2. The parts are added up where the target is, which gives each row a value, such as a residual.
-    3. Each column block computes its sums from these values.
+    1. If ``has_scores`` is True, each column block computes its contribution to the scores.
+    2. The worker with the target sums the contributions and derives one value per row, such as a
+       residual.
+    3. Each column block computes its sums from these row values.
 
-    Only scores and values of rows travel, and each column block is sent only its own slice of the
-    coefficients. Scores are added along a binary tree of column block numbers, so the bits do not
-    depend on which machine holds which column blocks.
+    Only scores and row values cross the network, and each column block receives only its own slice
+    of the coefficients. Scores are summed along a binary tree over the column block indices, so the
+    result does not depend on which machine holds which column block.
     """
 
     @property
     def has_scores(self) -> bool: ...
 
     def scores_phase(self, column_block: int) -> Any:
-        """Return a function of a column block, which gives its part of the scores (n, K)."""
+        """Return a callable that maps a column block to its partial scores, shape (n, K)."""
 
     def target_phase(self) -> Any:
-        """Return a function of a block without columns and scores, giving a `TargetResult`."""
+        """Return a callable that maps a block (without X) and the scores to a `TargetResult`."""
 
     def sums_phase(self, column_block: int) -> Any:
-        """Return a function of block number, column block and row values, which gives sums."""
+        """Return a callable that maps (block index, column block, row values) to sums."""
 
     def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> S_co:
         """Combine the sums of the second and third phase."""
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:
-    """Answer a query in this process, for a block whose X is a `ColumnBlocks`."""
+    """Run all phases of a query in this process, on a block whose X is a `ColumnBlocks`."""
     scores, parts = None, block.X.blocks
     phases = query.phases(column_edges([columns.shape[1] for columns in parts]))
     if phases.has_scores:

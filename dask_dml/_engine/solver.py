@@ -1,7 +1,7 @@
-"""Solvers, which any kind of model has, their states, and the decision when a fit has ended.
+"""The solver interface, solver states and the convergence check.
 
-`run.run` is the loop: it asks the queries that a solver names, and tells it the answers. A state is
-plain data: it can be written between two rounds, and read back to the same bits.
+The loop in `loop.run` asks a solver for its next query, runs the query, and tells the solver the
+result. A state is plain data, so it can be checkpointed between rounds and restored exactly.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from dask_dml._engine.query import Query, Step
 from dask_dml._utils.typing import Array
 
-# Reasons to stop. Checkpoints and `history_` contain them.
+# Stopping reasons. These strings are stored in checkpoints and in `history_`.
 CONVERGED = "converged"
 MAX_ITER = "max_iter"
 ALL_ROUNDS = "all rounds done"
@@ -38,13 +38,32 @@ def check_convergence(
     is_exact: bool = False,
     obstacle: str = "",
 ) -> str:
-    """Return the reason to stop, or an empty string if the fit goes on.
+    """Return the reason to stop, or an empty string if the fit should continue.
 
-    - ``left``: what further steps can gain, such as the gap or a bound of it; NaN if unknown.
-    - ``enough``: the fit has converged once no more than this is left, in the unit of `left`.
-    - ``n_iter``, ``max_iter``: steps so far, and how many are allowed.
-    - ``is_exact``: whether rounding hides all further progress, which is convergence too.
-    - ``obstacle``: the reason why no step leads on, one of those above or the model's own.
+    Parameters
+    ----------
+    left : float
+        The improvement that is still possible, such as the optimality gap or a bound on it. NaN if
+        unknown.
+    enough : float
+        The tolerance, in the same unit as ``left``. The fit has converged once ``left <= enough``.
+    n_iter, max_iter : int
+        The number of iterations so far, and the maximum allowed.
+    is_exact : bool
+        Whether any further progress is below rounding error, which also counts as convergence.
+    obstacle : str
+        Why the solver cannot make progress, if it cannot. It is returned as the reason to stop
+        unless the fit has converged.
+
+    Examples
+    --------
+    >>> from dask_dml.core import check_convergence
+    >>> check_convergence(left=0.5, enough=1e-6, n_iter=3, max_iter=100)
+    ''
+    >>> check_convergence(left=1e-9, enough=1e-6, n_iter=3, max_iter=100)
+    'converged'
+    >>> check_convergence(left=0.5, enough=1e-6, n_iter=100, max_iter=100)
+    'max_iter'
     """
     if left <= enough or is_exact:
         return CONVERGED
@@ -53,33 +72,79 @@ def check_convergence(
 
 @dataclass(frozen=True, kw_only=True)
 class State:
-    """State of a solver after a round.
+    """The state of a solver after a round.
 
-    The fields of a subclass are numbers, texts, arrays of numbers, or other dataclasses of these.
+    To support checkpoints, the fields of a subclass must be numbers, strings, numeric arrays, or
+    dataclasses of these.
+
+    Examples
+    --------
+    >>> from dataclasses import dataclass, replace
+    >>> from dask_dml.core import CONVERGED, State
+    >>> @dataclass(frozen=True, kw_only=True)
+    ... class DescentState(State):
+    ...     step_size: float
+    >>> state = DescentState(step_size=0.1)
+    >>> state.n_iter, state.reason
+    (0, '')
+    >>> replace(state, n_iter=1, reason=CONVERGED).reason
+    'converged'
     """
 
-    value: float = np.inf  # the objective, for ``history_``
-    held_out: float = np.nan  # the objective on held-out rows, if there are some
-    gap: float = np.nan  # upper bound of the relative gap; nan if there is none
+    value: float = np.inf  # the objective, shown in ``history_``
+    held_out: float = np.nan  # objective on the validation set; nan if there is none
+    gap: float = np.nan  # upper bound on the relative optimality gap; nan if unknown
     n_iter: int = 0
-    reason: str = ""  # why the solver has stopped; empty while it goes on
-    is_between: bool = False  # whether the next query belongs to the same round
+    reason: str = ""  # why the solver stopped; empty while it is still running
+    is_between: bool = False  # True in the middle of a round that consists of several queries
 
 
 S = TypeVar("S", bound=State)
 
 
 class Solver(Generic[S]):
-    """A method that finds a model by queries, whoever answers them."""
+    """Base class for training algorithms, which access the data only through queries.
+
+    A subclass implements `start`, `ask` and `tell`. It does not need to know whether its queries
+    run locally or on a cluster.
+
+    Examples
+    --------
+    This solver computes the mean in a single round. The example drives it by hand; `train` does
+    the same on a whole dataset.
+
+    >>> from dataclasses import dataclass
+    >>> import numpy as np
+    >>> from dask_dml.core import CONVERGED, Block, Query, Solver, State
+    >>> class SumAndCount(Query):
+    ...     def __call__(self, block):
+    ...         return np.array([block.X.sum(), block.X.size])
+    >>> @dataclass(frozen=True, kw_only=True)
+    ... class MeanState(State):
+    ...     mean: float = 0.0
+    >>> class MeanSolver(Solver):
+    ...     def start(self):
+    ...         return MeanState()
+    ...     def ask(self, state):
+    ...         return SumAndCount()
+    ...     def tell(self, state, query, answer):
+    ...         return MeanState(mean=float(answer[0] / answer[1]), reason=CONVERGED)
+    >>> solver = MeanSolver()
+    >>> state = solver.start()
+    >>> query = solver.ask(state)
+    >>> solver.tell(state, query, query(Block(0, np.array([[1.0], [3.0]])))).mean
+    2.0
+    """
 
     def start(self) -> S:
         """Return the state before the first round."""
         raise NotImplementedError
 
     def steps(self, state: S) -> Sequence[Step]:
-        """Return all steps that blocks have to do before the next query, from the first one on.
+        """Return every step that the blocks must have run before the next query, oldest first.
 
-        Later states have the same steps, and perhaps more.
+        The sequence may only grow: a later state must return the same steps, followed by any new
+        ones.
         """
         return ()
 
@@ -88,90 +153,97 @@ class Solver(Generic[S]):
         raise NotImplementedError
 
     def tell(self, state: S, query: Query[Any], answer: Any) -> S:
-        """Return the state after the answer to a query."""
+        """Return the next state, given the result of a query summed over all blocks."""
         raise NotImplementedError
 
     def recall(self, state: S) -> Query[Any] | None:
-        """Return a query whose answer the state remembers, if there is one.
+        """Return a query whose result is recorded in the state, or None if there is none.
 
-        A fit that goes on from a checkpoint recognises its rows by it.
+        A fit that resumes from a checkpoint reruns this query to verify that the data is unchanged.
         """
         return None
 
-    def find_difference(self, state: S, answer: Any) -> str:
-        """Compare an answer to `recall` with the one before; return "" if all bits are equal."""
+    def describe_difference(self, state: S, answer: Any) -> str:
+        """Describe how the result of the `recall` query differs from the recorded one.
+
+        Returns an empty string if the two are bit-for-bit identical.
+        """
         return ""
 
     def restore(self, stored: StoredState) -> S:
-        """Rebuild a stored state to the same bits."""
+        """Rebuild a state exactly from its stored form."""
         state: S = stored.build(self.start())
         return state
 
 
 @dataclass(frozen=True, kw_only=True)
-class TurnState(State):
-    """State of `InTurn`; that of the second solver is None until it starts."""
+class SequentialState(State):
+    """State of a `SequentialSolver`. ``second`` is None until the second solver starts."""
 
     first: Any
     second: Any = None
 
 
-class InTurn(Solver[TurnState]):
-    """Runs a solver, and then another one that is made from the first one's last state.
+class SequentialSolver(Solver[SequentialState]):
+    """Runs two solvers in sequence, creating the second from the final state of the first.
 
-    ``following`` is the second solver, once it runs.
+    ``second_solver`` is None until the first solver has stopped.
     """
 
-    def __init__(self, first: Solver[Any], follow: Callable[[Any], Solver[Any]]) -> None:
-        self._first, self._follow = first, follow
-        self.following: Solver[Any] | None = None
+    def __init__(self, first: Solver[Any], make_second: Callable[[Any], Solver[Any]]) -> None:
+        self._first, self._make_second = first, make_second
+        self.second_solver: Solver[Any] | None = None
 
-    def start(self) -> TurnState:
-        return self._go_on(self._first.start())
+    def start(self) -> SequentialState:
+        return self._advance(self._first.start())
 
-    def steps(self, state: TurnState) -> Sequence[Step]:
-        own = self._first.steps(state.first)
-        return own if self.following is None else [*own, *self.following.steps(state.second)]
+    def steps(self, state: SequentialState) -> Sequence[Step]:
+        steps = self._first.steps(state.first)
+        return (
+            steps
+            if self.second_solver is None
+            else [*steps, *self.second_solver.steps(state.second)]
+        )
 
-    def ask(self, state: TurnState) -> Query[Any]:
-        if self.following is None:
+    def ask(self, state: SequentialState) -> Query[Any]:
+        if self.second_solver is None:
             return self._first.ask(state.first)
-        return self.following.ask(state.second)
+        return self.second_solver.ask(state.second)
 
-    def tell(self, state: TurnState, query: Query[Any], answer: Any) -> TurnState:
-        if self.following is None:
-            return self._go_on(self._first.tell(state.first, query, answer))
-        second = self.following.tell(state.second, query, answer)
-        return TurnState(first=state.first, second=second, **_measures(second))
+    def tell(self, state: SequentialState, query: Query[Any], answer: Any) -> SequentialState:
+        if self.second_solver is None:
+            return self._advance(self._first.tell(state.first, query, answer))
+        second = self.second_solver.tell(state.second, query, answer)
+        return SequentialState(first=state.first, second=second, **_base_fields(second))
 
-    def _go_on(self, first: State) -> TurnState:
-        """Return the state, after the start of the second solver if the first one has ended."""
-        state = TurnState(first=first, **_measures(first))
+    def _advance(self, first: State) -> SequentialState:
+        """Wrap the first solver's state, and start the second solver if the first has stopped."""
+        state = SequentialState(first=first, **_base_fields(first))
         if not first.reason:
             return state
-        self.following = self._follow(first)
-        second = self.following.start()
+        self.second_solver = self._make_second(first)
+        second = self.second_solver.start()
         return replace(state, second=second, reason=second.reason)
 
-    def restore(self, stored: StoredState) -> TurnState:
-        state: TurnState = stored.build(self.start())
+    def restore(self, stored: StoredState) -> SequentialState:
+        state: SequentialState = stored.build(self.start())
         if first := stored.select("first"):
             state = replace(state, first=self._first.restore(first))
         if second := stored.select("second"):
-            self.following = self._follow(state.first)
-            state = replace(state, second=self.following.restore(second))
+            self.second_solver = self._make_second(state.first)
+            state = replace(state, second=self.second_solver.restore(second))
         return state
 
 
-def _measures(state: State) -> dict[str, Any]:
-    """Return the fields that all states have."""
+def _base_fields(state: State) -> dict[str, Any]:
+    """Return the values of the fields that are defined on the `State` base class."""
     return {field.name: getattr(state, field.name) for field in fields(State)}
 
 
 class StoredState(NamedTuple):
-    """A state as plain data: numbers as arrays, so that they are stored without pickle, and texts.
+    """A state flattened into numeric arrays and strings, so that it can be stored without pickle.
 
-    The fields of a nested dataclass have names such as ``first/point``.
+    The fields of a nested dataclass get keys such as ``first/point``.
     """
 
     arrays: Mapping[str, Array]
@@ -179,7 +251,7 @@ class StoredState(NamedTuple):
 
     @classmethod
     def of(cls, state: Any) -> StoredState:
-        """Take a state apart."""
+        """Flatten a state."""
         arrays: dict[str, Array] = {}
         texts: dict[str, str] = {}
         for field in fields(state):
@@ -195,22 +267,22 @@ class StoredState(NamedTuple):
         return cls(arrays, texts)
 
     def select(self, name: str) -> StoredState | None:
-        """Return the part that is stored in a field, or None."""
+        """Return the nested state stored under a field name, or None if there is none."""
         start = f"{name}/"
         arrays = {k.removeprefix(start): a for k, a in self.arrays.items() if k.startswith(start)}
         texts = {k.removeprefix(start): r for k, r in self.texts.items() if k.startswith(start)}
         return StoredState(arrays, texts) if arrays else None
 
     def build(self, like: Any) -> Any:
-        """Build a dataclass of the type of another one, whose fields tell the types."""
-        own: dict[str, Any] = {}
+        """Rebuild a dataclass, using ``like`` as the template for its type and nested types."""
+        values: dict[str, Any] = {}
         for field in fields(like):
             name, value = field.name, getattr(like, field.name)
             if is_dataclass(value) and (nested := self.select(name)) is not None:
-                own[name] = nested.build(value)
+                values[name] = nested.build(value)
             elif name in self.texts:
-                own[name] = self.texts[name]
+                values[name] = self.texts[name]
             elif name in self.arrays:
                 array = self.arrays[name]
-                own[name] = array if array.ndim else array.item()
-        return type(like)(**own)
+                values[name] = array if array.ndim else array.item()
+        return type(like)(**values)

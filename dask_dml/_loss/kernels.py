@@ -1,10 +1,12 @@
-"""Compiled losses: value, first and second derivative of many rows at once.
+"""Compiled losses, which evaluate the loss, gradient and hessian of many samples at once.
 
-To add a loss, write a function like those below and enter it in `_COMPILED`. It takes the scores as
-an array (K, n) and writes what `Loss.evaluate` returns into arrays of the same layout. A width
-column replaces the scores. Its parameters are the fields of the loss. Use only arithmetic, whose
-rounding is the same on every CPU, and the functions of this module: mathematical libraries differ
-between CPUs.
+To add a loss, write a function like the ones below and register it in `_COMPILED`. The function
+takes raw predictions of shape (K, n) and the fields of the loss as `parameters`, and writes the
+terms that `Loss.evaluate` would return into arrays with the same layout. A loss with a width
+overwrites the raw predictions with its width column.
+
+Use only basic arithmetic, which rounds identically on every CPU, and the functions in this module.
+Math libraries give different results on different CPUs.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from numba import types
 from numpy.typing import NDArray
 
 from dask_dml._loss.losses import (
-    LARGEST_SCORE,
+    MAX_RAW_PREDICTION,
     GammaLoss,
     HuberLoss,
     LogisticLoss,
@@ -32,45 +34,48 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
-from dask_dml._matrix.kernels.jit import callback, changed, compiled, inlined, read_only
+from dask_dml._matrix.kernels.jit import callback, compiled, inlined, read_only, writable
 from dask_dml._utils.typing import Array
 
 _LOG2_E = 1.4426950408889634
-# log(2) as a sum. Products of the first part with whole numbers of up to 11 bits are exact.
+# log(2) is split into a high and a low part. The product of the high part with an integer of up to
+# 11 bits is exact.
 _LN2_HIGH = 6.93147180369123816490e-01
 _LN2_LOW = 1.90821492927058770002e-10
-# Adding it to a number below 2**51 rounds to a whole number, which stands in the last bits.
+# Adding this constant to a number below 2**51 rounds it to an integer, which can then be read from
+# the low bits of the sum.
 _ROUNDER = 6755399441055744.0
 _BITS_OF_ROUNDER = 0x4338000000000000
 _BITS_OF_ONE = 0x3FF0000000000000
 _BITS_OF_SQRT_HALF = 0x3FE6A09E667F3BCD
-_LEAST_NORMAL = 2.2250738585072014e-308
+_MIN_NORMAL = 2.2250738585072014e-308
 
 
 class TermArrays(NamedTuple):
-    """Arrays that a compiled loss fills, for n rows."""
+    """Output arrays of a compiled loss, for n samples."""
 
     losses: Array  # shape (n,)
-    residuals: Array  # first derivatives, shape (K, n)
-    curvatures: Array  # second derivatives, or the coupling if outputs couple, shape (K, n)
+    gradients: Array  # first derivatives, shape (K, n)
+    # Second derivatives, or `LossTerms.coupling` if outputs are coupled, shape (K, n).
+    hessians: Array
 
 
-_TERMS = types.NamedTuple((changed(1), changed(2), changed(2)), TermArrays)
-# scores, target, parameters, terms
-SIGNATURE = types.void(changed(2), read_only(1), changed(1), _TERMS)
+_TERMS = types.NamedTuple((writable(1), writable(2), writable(2)), TermArrays)
+# The arguments are the raw predictions, the target, the parameters and the output arrays.
+SIGNATURE = types.void(writable(2), read_only(1), writable(1), _TERMS)
 
 
 class CompiledLoss(NamedTuple):
-    """A loss in the form that kernels take."""
+    """A loss in a form that can be passed to compiled kernels."""
 
-    evaluate: Any  # fills `TermArrays`
+    evaluate: Any  # compiled function that fills `TermArrays`
     parameters: Array  # fields of the loss, such as the power of Tweedie's deviance, shape (r,)
-    is_coupled: bool  # whether the second derivative is ``diag(u) - u u^T`` and not ``diag(d)``
-    has_width: bool  # whether `evaluate` replaces the scores by the width column
+    is_coupled: bool  # whether the hessian is ``diag(u) - u u^T`` rather than ``diag(d)``
+    has_width: bool  # whether `evaluate` overwrites the raw predictions with the width column
 
 
 def compiled_loss(loss: Loss) -> CompiledLoss | None:
-    """Compile a loss at its first use; None if there is no compiled function for it."""
+    """Return the compiled form of a loss, compiling it on first use, or None if it has none."""
     kind = type(loss)
     if kind not in _COMPILED:
         return None
@@ -84,46 +89,46 @@ def _callback(function: Callable[..., None]) -> Any:
     return callback(function, SIGNATURE)
 
 
-def row_terms(
+def make_loss_evaluator(
     loss: Loss, allocate: Callable[..., Array] = np.empty
 ) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:
-    """Return a function like `Loss.evaluate`, compiled if there is one for this loss.
+    """Return a function equivalent to `Loss.evaluate`, using the compiled loss if there is one.
 
-    Each call may overwrite the terms that the last call returned. ``allocate`` makes their
-    memory, given a shape and a dtype.
+    The function reuses its output buffers, so each call may overwrite the previous result.
+    ``allocate(shape, dtype)`` is called to create these buffers.
     """
-    known = compiled_loss(loss)
-    return loss.evaluate if known is None else _RowTerms(known, allocate)
+    kernel = compiled_loss(loss)
+    return loss.evaluate if kernel is None else _LossEvaluator(kernel, allocate)
 
 
-class _RowTerms:
-    """Evaluates a loss, always in the same memory.
+class _LossEvaluator:
+    """Evaluates a compiled loss, reusing the same buffers for every call.
 
-    Dask's workers return freed memory to the system at once. Getting it back would take as long as
-    computing the losses.
+    Dask workers return freed memory to the operating system immediately, so allocating new buffers
+    for each call would take as long as computing the loss.
     """
 
     def __init__(self, loss: CompiledLoss, allocate: Callable[..., Array]) -> None:
         self._loss, self._allocate = loss, allocate
         self._rows, self._outputs = np.empty((2, 0)), np.empty((3, 0))
 
-    def __call__(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        loss, n_rows, n_outputs = self._loss, *scores.shape
+    def __call__(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        loss, n_rows, n_outputs = self._loss, *raw_prediction.shape
         if self._outputs.shape[1] < n_rows * n_outputs or self._rows.shape[1] < n_rows:
             self._rows = self._allocate((2, n_rows), np.float64)
             self._outputs = self._allocate((3, n_rows * n_outputs), np.float64)
         losses, values = self._rows[:, :n_rows]
-        by_output, residuals, curvatures = (
+        by_output, gradients, hessians = (
             numbers[: n_rows * n_outputs].reshape(n_outputs, n_rows) for numbers in self._outputs
         )
-        by_output[...], values[...] = scores.T, target
-        terms = TermArrays(losses, residuals, curvatures)
+        by_output[...], values[...] = raw_prediction.T, target
+        terms = TermArrays(losses, gradients, hessians)
         _caller()(loss.evaluate, by_output, values, loss.parameters, terms)
         width_column = by_output[0] if loss.has_width else None
         if order == 1:
-            return LossTerms(losses, residuals.T, None, None, width_column)
-        coupling = curvatures.T if loss.is_coupled else None
-        return LossTerms(losses, residuals.T, curvatures.T, coupling, width_column)
+            return LossTerms(losses, gradients.T, None, None, width_column)
+        coupling = hessians.T if loss.is_coupled else None
+        return LossTerms(losses, gradients.T, hessians.T, coupling, width_column)
 
 
 @functools.cache
@@ -132,28 +137,28 @@ def _caller() -> Any:
 
 
 def _call(
-    evaluate: Any, scores: Array, target: Array, parameters: Array, terms: TermArrays
+    evaluate: Any, raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
-    evaluate(scores, target, parameters, terms)
+    evaluate(raw_prediction, target, parameters, terms)
 
 
 @inlined
-def _bits_of(x: float) -> Any:
+def _to_bits(x: float) -> Any:
     return np.float64(x).view(np.int64)
 
 
 @inlined
-def _number_of(bits: int) -> Any:
+def _from_bits(bits: int) -> Any:
     return np.int64(bits).view(np.float64)
 
 
-# These comparisons keep a NaN.
+# The next two functions order their comparisons so that NaN is propagated.
 
 
 @inlined
-def _between(x: float, least: float, most: float) -> float:
-    x = least if x < least else x
-    return most if x > most else x
+def _clip(x: float, lower: float, upper: float) -> float:
+    x = lower if x < lower else x
+    return upper if x > upper else x
 
 
 @inlined
@@ -163,13 +168,13 @@ def _positive(x: float) -> float:
 
 @inlined
 def _exp(x: float) -> Any:
-    """Exponential with an error of about one unit in the last place; clips x at -708 and 709."""
-    x = _between(x, -708.0, 709.0)
+    """Compute exp(x) to about one unit in the last place, with x clipped to [-708, 709]."""
+    x = _clip(x, -708.0, 709.0)
     shifted = x * _LOG2_E + _ROUNDER
-    power = _number_of((_bits_of(shifted) << 52) + _BITS_OF_ONE)
+    power = _from_bits((_to_bits(shifted) << 52) + _BITS_OF_ONE)
     whole = shifted - _ROUNDER
     r = (x - whole * _LN2_HIGH) - whole * _LN2_LOW
-    # The series is evaluated in independent parts, which a CPU can compute at the same time.
+    # The Taylor series is split into independent parts that the CPU can evaluate in parallel.
     r2 = r * r
     r4 = r2 * r2
     a = (0.5 + r * (1.0 / 6.0)) + r2 * (1.0 / 24.0 + r * (1.0 / 120.0))
@@ -182,7 +187,7 @@ def _exp(x: float) -> Any:
 
 @inlined
 def _twice_artanh(s: float) -> Any:
-    """``log((1 + s) / (1 - s))`` for s up to 1/3."""
+    """Compute ``log((1 + s) / (1 - s))`` for s up to 1/3."""
     u = s * s
     u2 = u * u
     u4 = u2 * u2
@@ -196,12 +201,12 @@ def _twice_artanh(s: float) -> Any:
 
 @inlined
 def _log(x: float) -> Any:
-    """Logarithm of a positive number with an error of about one unit in the last place."""
-    is_tiny = x < _LEAST_NORMAL
-    bits = _bits_of(x * 18014398509481984.0 if is_tiny else x)
+    """Compute the logarithm of a positive number to about one unit in the last place."""
+    is_tiny = x < _MIN_NORMAL
+    bits = _to_bits(x * 18014398509481984.0 if is_tiny else x)
     exponent = (bits - _BITS_OF_SQRT_HALF) >> 52
-    m = _number_of(bits - (exponent << 52))
-    power = _number_of(exponent + _BITS_OF_ROUNDER) - _ROUNDER
+    m = _from_bits(bits - (exponent << 52))
+    power = _from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
     power = power - 54.0 if is_tiny else power
     series = _twice_artanh((m - 1.0) / (m + 1.0))
     return power * _LN2_HIGH + (series + power * _LN2_LOW)
@@ -209,147 +214,158 @@ def _log(x: float) -> Any:
 
 @inlined
 def _log1p(x: float) -> Any:
-    """``log(1 + x)`` for x >= 0; small x keep their digits."""
+    """Compute ``log(1 + x)`` for x >= 0, without losing precision when x is small."""
     sum_ = 1.0 + x
     return _log(sum_) + (x - (sum_ - 1.0)) / sum_
 
 
-def _squared(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
+def _squared(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
     for i in range(len(target)):
-        residual = scores[0, i] - target[i]
+        residual = raw_prediction[0, i] - target[i]
         losses[i] = 0.5 * (residual * residual)
-        residuals[0, i] = residual
-        curvatures[0, i] = 1.0
+        gradients[0, i] = residual
+        hessians[0, i] = 1.0
 
 
-def _logistic(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
-    # Written with the margin, nothing cancels for confident and correct scores.
+def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
+    # Writing the loss in terms of the margin avoids cancellation for samples that are classified
+    # correctly with high confidence.
     for i in range(len(target)):
-        losses[i] = _exp(-abs(scores[0, i]))
+        losses[i] = _exp(-abs(raw_prediction[0, i]))
     for i in range(len(target)):
         sign = 1.0 - 2.0 * target[i]
-        wrong = sign * scores[0, i]
+        neg_margin = sign * raw_prediction[0, i]
         tail = losses[i]
-        # One division serves for two, as divisions are slow. log(1 + t) = 2 artanh(t / (2 + t)).
+        # Division is slow, so one reciprocal provides both 1 / (1 + t) and 1 / (2 + t). The second
+        # is needed for log(1 + t) = 2 artanh(t / (2 + t)).
         one, two = 1.0 + tail, 2.0 + tail
         inverse = 1.0 / (one * two)
         near = two * inverse
         far = tail * near
-        residuals[0, i] = sign * (near if wrong >= 0.0 else far)
-        curvatures[0, i] = near * far
-        losses[i] = _twice_artanh(tail * (one * inverse)) + _positive(wrong)
+        gradients[0, i] = sign * (near if neg_margin >= 0.0 else far)
+        hessians[0, i] = near * far
+        losses[i] = _twice_artanh(tail * (one * inverse)) + _positive(neg_margin)
 
 
-def _multinomial(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
-    n_outputs, n_rows = len(scores), len(target)
-    top, top_class, own = scores[0, :n_rows].copy(), np.zeros(n_rows), np.zeros(n_rows)
+def _multinomial(
+    raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
+) -> None:
+    losses, gradients, hessians = terms
+    n_outputs, n_rows = len(raw_prediction), len(target)
+    top, top_class, at_target = (
+        raw_prediction[0, :n_rows].copy(),
+        np.zeros(n_rows),
+        np.zeros(n_rows),
+    )
     for k in range(1, n_outputs):
         for i in range(n_rows):
-            score = scores[k, i]
-            is_higher = score > top[i]
-            top[i] = score if is_higher else top[i]
+            value = raw_prediction[k, i]
+            is_higher = value > top[i]
+            top[i] = value if is_higher else top[i]
             top_class[i] = float(k) if is_higher else top_class[i]
-    # The largest exponential is 1. It is left out of sums, as is the row's own class, so that rows
-    # predicted correctly and confidently keep their digits.
+    # After subtracting the maximum, the largest exponential is 1. The sum for the loss omits this
+    # term, and the sum for the gradient omits the true class. This preserves precision for samples
+    # that are classified correctly with high confidence.
     rest = np.zeros(n_rows)
     for k in range(n_outputs):
         for i in range(n_rows):
-            shifted = scores[k, i] - top[i]
+            shifted = raw_prediction[k, i] - top[i]
             power = _exp(shifted)
-            curvatures[k, i] = power
+            hessians[k, i] = power
             rest[i] += 0.0 if top_class[i] == float(k) else power
-            own[i] = shifted if target[i] == float(k) else own[i]
+            at_target[i] = shifted if target[i] == float(k) else at_target[i]
     for i in range(n_rows):
-        losses[i] = _log1p(rest[i]) - own[i]
+        losses[i] = _log1p(rest[i]) - at_target[i]
         rest[i] = 1.0 / (1.0 + rest[i])
-        own[i] = 0.0
+        at_target[i] = 0.0
     for k in range(n_outputs):
         for i in range(n_rows):
-            probability = curvatures[k, i] * rest[i]
-            curvatures[k, i] = probability
-            residuals[k, i] = 0.0 if target[i] == float(k) else probability
-            own[i] += residuals[k, i]
+            probability = hessians[k, i] * rest[i]
+            hessians[k, i] = probability
+            gradients[k, i] = 0.0 if target[i] == float(k) else probability
+            at_target[i] += gradients[k, i]
     for i in range(n_rows):
-        residuals[int(target[i]), i] = -own[i]
+        gradients[int(target[i]), i] = -at_target[i]
 
 
-def _poisson(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
+def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
     for i in range(len(target)):
-        z = _between(scores[0, i], -LARGEST_SCORE, LARGEST_SCORE)
+        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
         mean = _exp(z)
         losses[i] = mean - y * z + (y * _log(y if y > 0.0 else 1.0) - y)
-        residuals[0, i] = mean - y
-        curvatures[0, i] = mean
+        gradients[0, i] = mean - y
+        hessians[0, i] = mean
 
 
-def _gamma(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
+def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
     for i in range(len(target)):
-        z = _between(scores[0, i], -LARGEST_SCORE, LARGEST_SCORE)
+        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
         ratio = y * _exp(-z)
         losses[i] = ratio - 1.0 + (z - _log(y))
-        residuals[0, i] = 1.0 - ratio
-        curvatures[0, i] = ratio
+        gradients[0, i] = 1.0 - ratio
+        hessians[0, i] = ratio
 
 
-def _tweedie(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
+def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
     above, below = 2.0 - parameters[0], parameters[0] - 1.0
     for i in range(len(target)):
-        z = _between(scores[0, i], -LARGEST_SCORE, LARGEST_SCORE)
+        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
         up = _exp(above * z)
         down = y * _exp(-below * z)
         best = _exp(above * _log(y)) / (below * above) if y > 0.0 else 0.0
         losses[i] = up / above + down / below - best
-        residuals[0, i] = up - down
-        curvatures[0, i] = above * up + below * down
+        gradients[0, i] = up - down
+        hessians[0, i] = above * up + below * down
 
 
-def _squared_hinge(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
-    n_outputs, n_rows = len(scores), len(target)
+def _squared_hinge(
+    raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
+) -> None:
+    losses, gradients, hessians = terms
+    n_outputs, n_rows = len(raw_prediction), len(target)
     losses[:] = 0.0
     for k in range(n_outputs):
-        own_class = 1.0 if n_outputs == 1 else float(k)
+        positive_class = 1.0 if n_outputs == 1 else float(k)
         for i in range(n_rows):
-            sign = 1.0 if target[i] == own_class else -1.0
-            short = _positive(1.0 - sign * scores[k, i])
-            losses[i] += short * short
-            residuals[k, i] = -2.0 * sign * short
-            curvatures[k, i] = 2.0 if short > 0.0 else 0.0
+            sign = 1.0 if target[i] == positive_class else -1.0
+            slack = _positive(1.0 - sign * raw_prediction[k, i])
+            losses[i] += slack * slack
+            gradients[k, i] = -2.0 * sign * slack
+            hessians[k, i] = 2.0 if slack > 0.0 else 0.0
 
 
 def _squared_epsilon_insensitive(
-    scores: Array, target: Array, parameters: Array, terms: TermArrays
+    raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
-    losses, residuals, curvatures = terms
+    losses, gradients, hessians = terms
     epsilon = parameters[0]
     for i in range(len(target)):
-        away = scores[0, i] - target[i]
-        beyond = _positive(abs(away) - epsilon)
-        losses[i] = beyond * beyond
-        residuals[0, i] = -2.0 * beyond if away < 0.0 else 2.0 * beyond
-        curvatures[0, i] = 2.0 if beyond > 0.0 else 0.0
+        error = raw_prediction[0, i] - target[i]
+        excess = _positive(abs(error) - epsilon)
+        losses[i] = excess * excess
+        gradients[0, i] = -2.0 * excess if error < 0.0 else 2.0 * excess
+        hessians[0, i] = 2.0 if excess > 0.0 else 0.0
 
 
-def _huber(scores: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    losses, residuals, curvatures = terms
+def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    losses, gradients, hessians = terms
     lower, upper, width = parameters[0], parameters[1], parameters[2]
-    within = 1.0 / width
+    inverse_width = 1.0 / width
     for i in range(len(target)):
-        away = (scores[0, i] - target[i]) / width
-        slope = _between(away, lower, upper)
-        losses[i] = width * (slope * away - 0.5 * (slope * slope))
-        residuals[0, i] = slope
-        curvatures[0, i] = within if slope == away else 0.0
-        scores[0, i] = -away
+        error = (raw_prediction[0, i] - target[i]) / width
+        slope = _clip(error, lower, upper)
+        losses[i] = width * (slope * error - 0.5 * (slope * slope))
+        gradients[0, i] = slope
+        hessians[0, i] = inverse_width if slope == error else 0.0
+        raw_prediction[0, i] = -error
 
 
 _COMPILED: dict[type, Callable[..., None]] = {

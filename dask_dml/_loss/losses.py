@@ -1,8 +1,9 @@
-"""Losses with their derivatives by the scores, and penalties on the coefficients.
+"""Losses with their derivatives with respect to the raw predictions, and coefficient penalties.
 
-A loss sees scores of shape (n, K) and targets of shape (n,). It knows nothing of features, weights
-or penalties. Its second derivative at one row is a K x K matrix ``diag(d) - u u^T``; losses with
-one output have no ``u``. Penalties never apply to the intercept.
+A loss takes raw predictions of shape (n, K) and targets of shape (n,), for n samples and K outputs.
+It does not depend on features, sample weights or penalties. The hessian for one sample is the K x K
+matrix ``diag(d) - u u^T``, where ``u`` is absent for losses with a single output. Penalties never
+apply to the intercept.
 """
 
 from __future__ import annotations
@@ -17,171 +18,180 @@ from scipy.special import expit, log_expit, log_softmax, logit, softmax, xlogy
 
 from dask_dml._utils.typing import Array
 
-# Larger scores are clipped: their exponentials would overflow. The objective is so high there that
-# solvers refuse the point anyway.
-LARGEST_SCORE = 700.0
-# A class without rows gets a finite score, as if it had this share of them.
-_LEAST_SHARE = float(np.exp(-30.0))
+# Raw predictions are clipped to this value because their exponentials would otherwise overflow. The
+# objective is so large there that solvers reject such a point anyway.
+MAX_RAW_PREDICTION = 700.0
+# A class with no samples is treated as having this frequency, so that its raw prediction is finite.
+_MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
 
 
 class LossTerms(NamedTuple):
-    """A loss and its derivatives by the scores, row by row."""
+    """The pointwise loss and its derivatives with respect to the raw predictions."""
 
     loss: Array  # shape (n,)
-    residual: Array  # first derivative, shape (n, K)
-    # Diagonal part ``d`` of the second derivative; None unless order 2 was asked for. Shape (n, K).
-    curvature: Array | None
-    # The vector ``u`` of the part ``-u u^T``; None where outputs do not couple. Shape (n, K).
+    gradient: Array  # first derivative, shape (n, K)
+    # Diagonal part ``d`` of the hessian, shape (n, K). None unless order 2 was requested.
+    hessian: Array | None
+    # The vector ``u`` in the hessian's term ``-u u^T``, shape (n, K). None if the outputs are not
+    # coupled.
     coupling: Array | None
-    # Column ``-(z - y) / width`` of a loss ``width * h((z - y) / width)``. Appended to the
-    # features, it gives the derivatives by the width. None for losses without a width. Shape (n,).
+    # For a loss ``width * h((z - y) / width)``, this is ``-(z - y) / width``, shape (n,). Treating
+    # it as an extra feature yields the derivatives with respect to the width. None for losses that
+    # have no width.
     width_column: Array | None = None
 
-    def weigh(self, weight: Array) -> Self:
-        """Multiply the terms of each row by its weight, shape (n,)."""
+    def apply_weight(self, weight: Array) -> Self:
+        """Multiply each sample's terms by its weight; `weight` has shape (n,)."""
         w = weight[:, None]
         return self._replace(
             loss=self.loss * weight,
-            residual=self.residual * w,
-            curvature=None if self.curvature is None else self.curvature * w,
+            gradient=self.gradient * w,
+            hessian=None if self.hessian is None else self.hessian * w,
             coupling=None if self.coupling is None else self.coupling * np.sqrt(w),
         )
 
     def take(self, rows: NDArray[np.intp]) -> Self:
-        """Select rows by number."""
+        """Select samples by index."""
         return type(self)._make(None if part is None else part[rows] for part in self)
 
     def iterate_pairs(self) -> Iterator[tuple[int, int, Array]]:
-        """Yield pairs of outputs and the rows' weights in their Gram matrix; see `add_pair`."""
-        curvature, coupling = self.curvature, self.coupling
-        if curvature is None:
+        """Yield each pair of outputs and the sample weights of its Gram matrix; see `add_pair`."""
+        hessian, coupling = self.hessian, self.coupling
+        if hessian is None:
             return
-        for k, j in output_pairs(curvature.shape[1], coupling is not None):
-            own = curvature[:, k] if coupling is None else coupling[:, k] * coupling[:, j]
-            yield k, j, own
+        for k, j in output_pairs(hessian.shape[1], coupling is not None):
+            pair_weight = hessian[:, k] if coupling is None else coupling[:, k] * coupling[:, j]
+            yield k, j, pair_weight
 
 
 def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
-    """List the pairs of outputs that have a Gram matrix of their own.
+    """List the pairs of outputs that each need their own Gram matrix.
 
-    Without coupling, each output is paired with itself. See `add_pair` for coupled outputs.
+    If the outputs are not coupled, each is paired only with itself. See `add_pair` for coupled
+    outputs.
     """
     if not is_coupled:
         return [(k, k) for k in range(n_outputs)]
     return [(k, j) for k in range(n_outputs) for j in range(k)]
 
 
-def add_pair(gram: NDArray[Any], k: int, j: int, square: NDArray[Any]) -> None:
-    """Add the Gram matrix of a pair of outputs to that of all, shape (K, q, K, q).
+def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> None:
+    """Add the Gram matrix of outputs k and j to the full Gram matrix, shape (K, q, K, q).
 
-    Coupled outputs have second derivatives ``diag(d) - u u^T`` with d = u * sum(u). That is the sum
-    of ``u_k u_j (e_k - e_j)(e_k - e_j)^T`` over pairs. Summed like this nothing cancels, however
-    confident the predictions are, and the matrix is exactly 0 along equal shifts of all outputs.
+    The hessian of coupled outputs is ``diag(d) - u u^T`` with ``d = u * sum(u)``, which equals the
+    sum of ``u_k u_j (e_k - e_j)(e_k - e_j)^T`` over all pairs. Summing by pairs avoids
+    cancellation, however confident the predictions are. It also makes the matrix exactly 0 in the
+    direction that shifts all outputs equally.
     """
-    gram[k, :, k] += square
+    gram[k, :, k] += pair_gram
     if k != j:
-        gram[j, :, j] += square
-        gram[k, :, j] -= square
-        gram[j, :, k] -= square
+        gram[j, :, j] += pair_gram
+        gram[k, :, j] -= pair_gram
+        gram[j, :, k] -= pair_gram
 
 
-def join_outputs(whole: Mapping[tuple[int, int], Array], n_outputs: int, n_terms: int) -> Array:
-    """Join the Gram matrices of pairs of outputs, outputs outermost."""
+def join_outputs(
+    pair_grams: Mapping[tuple[int, int], Array], n_outputs: int, n_terms: int
+) -> Array:
+    """Assemble the full Gram matrix from one matrix per pair of outputs, ordered by output."""
     if n_outputs == 1:
-        # A large matrix is not copied once more.
-        return np.ascontiguousarray(whole[0, 0][:n_terms, :n_terms])
+        # With a single output, avoid another copy of a potentially large matrix.
+        return np.ascontiguousarray(pair_grams[0, 0][:n_terms, :n_terms])
     gram = np.zeros((n_outputs, n_terms, n_outputs, n_terms))
-    for (k, j), square in whole.items():
-        add_pair(gram, k, j, square[:n_terms, :n_terms])
+    for (k, j), pair_gram in pair_grams.items():
+        add_pair(gram, k, j, pair_gram[:n_terms, :n_terms])
     return gram.reshape(n_outputs * n_terms, -1)
 
 
 class Loss:
-    """Base of the losses.
+    """Base class for losses.
 
-    - ``n_outputs``: number of scores a row, K.
-    - ``curvature_bound``: upper bound of the second derivative's eigenvalues; inf if there is none.
-    - ``self_concordance``: smallest M with ``|D3 f[u, u, v]| <= M |v|_2 D2 f[u, u]`` (generalised
-      self-concordance, Bach 2010; Sun & Tran-Dinh 2019); 0 for quadratic losses, inf if there is
-      none.
-    - ``shift_invariant``: whether adding one number to all scores of a row leaves the loss as it
-      is.
+    - ``n_outputs``: the number K of raw predictions per sample.
+    - ``hessian_bound``: an upper bound on the eigenvalues of the pointwise hessian; inf if they are
+      unbounded.
+    - ``self_concordance``: the smallest M with ``|D3 f[u, u, v]| <= M |v|_2 D2 f[u, u]``
+      (generalised self-concordance, Bach 2010; Sun & Tran-Dinh 2019). It is 0 for quadratic losses,
+      and inf if no such M exists.
+    - ``shift_invariant``: whether the loss is unchanged when the same constant is added to all raw
+      predictions of a sample.
     """
 
     __slots__ = ()
 
     n_outputs = 1
-    curvature_bound = np.inf
+    hessian_bound = np.inf
     self_concordance = np.inf
     shift_invariant = False
 
     def best_constant(self, mean: Array) -> Array:
-        """Scores of shape (K,) of the best model without features, exactly or nearly.
+        """Return the raw predictions of the best intercept-only model, shape (K,).
 
-        `mean` is the weighted mean of the target, or the shares of the classes.
+        The result is approximate for some losses. `mean` is the weighted mean of the target, or the
+        class frequencies for a classifier.
         """
         return mean
 
-    def typical_curvature(self, mean: Array) -> float:
-        """Bound of the second derivative, or without a bound its mean at the best constant."""
-        return self.curvature_bound
+    def typical_hessian(self, mean: Array) -> float:
+        """Return `hessian_bound` or, if it is infinite, the mean hessian at `best_constant`."""
+        return self.hessian_bound
 
-    def evaluate(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        """Loss and derivatives at scores (n, K), with second derivatives when `order` is 2.
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        """Compute the loss and gradient at raw predictions (n, K), and the hessian if `order` is 2.
 
-        Only losses without a compiled function need this method; see `kernels.losses`.
+        Only losses that have no compiled function in `_loss.kernels` need to implement this.
         """
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class LogisticLoss(Loss):
-    """Binary log loss of targets 0 and 1: ``log(1 + exp(z)) - y z``."""
+    """Binary log loss for targets 0 and 1: ``log(1 + exp(z)) - y z``."""
 
-    curvature_bound = 0.25
+    hessian_bound = 0.25
     self_concordance = 1.0
 
     def best_constant(self, mean: Array) -> Array:
-        share = np.clip(mean[1:], _LEAST_SHARE, 1.0 - _LEAST_SHARE)
-        return np.asarray(logit(share), dtype=np.float64)
+        frequency = np.clip(mean[1:], _MIN_CLASS_FREQUENCY, 1.0 - _MIN_CLASS_FREQUENCY)
+        return np.asarray(logit(frequency), dtype=np.float64)
 
-    def probabilities(self, scores: Array) -> Array:
+    def probabilities(self, raw_prediction: Array) -> Array:
         """Class probabilities of shape (n, 2)."""
-        return np.stack([expit(-scores[:, 0]), expit(scores[:, 0])], axis=1)
+        return np.stack([expit(-raw_prediction[:, 0]), expit(raw_prediction[:, 0])], axis=1)
 
-    def log_probabilities(self, scores: Array) -> Array:
-        """Logarithms of the class probabilities, finite for scores of any size."""
-        return np.stack([log_expit(-scores[:, 0]), log_expit(scores[:, 0])], axis=1)
+    def log_probabilities(self, raw_prediction: Array) -> Array:
+        """Log-probabilities of the classes, which stay finite for extreme raw predictions."""
+        return np.stack([log_expit(-raw_prediction[:, 0]), log_expit(raw_prediction[:, 0])], axis=1)
 
 
 @dataclass(frozen=True, slots=True)
 class MultinomialLoss(Loss):
-    """Log loss of K classes, targets 0 .. K-1: ``log(sum_k exp(z_k)) - z_y``."""
+    """Multinomial log loss for targets 0 .. K-1: ``log(sum_k exp(z_k)) - z_y``."""
 
     n_outputs: int
-    curvature_bound = 0.5
-    # |D3[u, u, v]| <= (max v - min v) D2[u, u], and max v - min v <= sqrt(2) |v|_2.
+    hessian_bound = 0.5
+    # The constant is sqrt(2) because |D3[u, u, v]| <= (max v - min v) D2[u, u], and max v - min v
+    # <= sqrt(2) |v|_2.
     self_concordance = 2.0**0.5
     shift_invariant = True
 
     def best_constant(self, mean: Array) -> Array:
-        log_share = np.log(np.maximum(mean, _LEAST_SHARE))
-        return np.asarray(log_share - log_share.mean(), dtype=np.float64)
+        log_frequency = np.log(np.maximum(mean, _MIN_CLASS_FREQUENCY))
+        return np.asarray(log_frequency - log_frequency.mean(), dtype=np.float64)
 
-    def probabilities(self, scores: Array) -> Array:
+    def probabilities(self, raw_prediction: Array) -> Array:
         """Class probabilities of shape (n, K)."""
-        return np.asarray(softmax(scores, axis=1))
+        return np.asarray(softmax(raw_prediction, axis=1))
 
-    def log_probabilities(self, scores: Array) -> Array:
-        """Logarithms of the class probabilities, finite for scores of any size."""
-        return np.asarray(log_softmax(scores, axis=1))
+    def log_probabilities(self, raw_prediction: Array) -> Array:
+        """Log-probabilities of the classes, which stay finite for extreme raw predictions."""
+        return np.asarray(log_softmax(raw_prediction, axis=1))
 
 
 class DevianceLoss(Loss):
-    """Base of the losses that are half the unit deviance of a Tweedie distribution.
+    """Base class for losses that are half the unit deviance of a Tweedie distribution.
 
-    Its variance grows as ``mean ** power``. Scores are logarithms of means, or with `is_log` False
-    the means themselves.
+    The variance of the distribution is proportional to ``mean ** power``. The link function is the
+    logarithm if `is_log` is True, and the identity otherwise.
     """
 
     __slots__ = ()
@@ -196,11 +206,11 @@ class DevianceLoss(Loss):
     def best_constant(self, mean: Array) -> Array:
         return np.log(mean) if self.is_log else mean
 
-    def typical_curvature(self, mean: Array) -> float:
+    def typical_hessian(self, mean: Array) -> float:
         return float(mean[0] ** ((2.0 if self.is_log else 0.0) - self.power))
 
     def half_deviance(self, target: Any, mean: Any) -> Any:
-        """Loss of predicted means, as NumPy or dask arrays."""
+        """Compute the pointwise loss from predicted means, given as NumPy or dask arrays."""
         p = self.power
         if p == 0.0:
             return 0.5 * (target - mean) ** 2
@@ -210,7 +220,7 @@ class DevianceLoss(Loss):
             ratio = target / mean
             return ratio - 1.0 - np.log(ratio)
         if p < 0.0:
-            # The term without the mean makes the least value 0; negative targets have none.
+            # `best` is a constant that makes the minimum loss 0. It vanishes for negative targets.
             best = (target * (target > 0.0)) ** (2.0 - p) / ((1.0 - p) * (2.0 - p))
             return best - target * mean ** (1.0 - p) / (1.0 - p) + mean ** (2.0 - p) / (2.0 - p)
         best = target ** (2.0 - p) / ((p - 1.0) * (2.0 - p))
@@ -219,11 +229,11 @@ class DevianceLoss(Loss):
 
 @dataclass(frozen=True, slots=True)
 class SquaredLoss(DevianceLoss):
-    """Half the squared difference: ``(z - y)^2 / 2``."""
+    """Half the squared error: ``(z - y)^2 / 2``."""
 
     power = 0.0
     is_log = False
-    curvature_bound = 1.0
+    hessian_bound = 1.0
     self_concordance = 0.0
 
 
@@ -245,8 +255,8 @@ class GammaLoss(DevianceLoss):
 class TweedieLoss(DevianceLoss):
     """Half the unit deviance of a Tweedie distribution with power p between 1 and 2.
 
-    ``exp((2 - p) z) / (2 - p) + y exp((1 - p) z) / (p - 1) - y^(2 - p) / ((p - 1) (2 - p))``. It is
-    convex, since both exponentials have positive factors.
+    The loss is ``exp((2 - p) z) / (2 - p) + y exp((1 - p) z) / (p - 1) - y^(2 - p) / ((p - 1) (2 -
+    p))``. It is convex because both exponentials have positive coefficients.
     """
 
     power: float
@@ -256,75 +266,81 @@ class TweedieLoss(DevianceLoss):
 class GeneralTweedieLoss(DevianceLoss):
     """Half the unit deviance of a Tweedie distribution with any power and either link.
 
-    It serves the powers and links without a class of their own, and need not be convex.
+    This covers the powers and link functions that have no dedicated class. It may be non-convex.
     """
 
     power: float  # at most 0, or at least 1
     is_log: bool
     self_concordance = np.inf
 
-    def evaluate(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        # The loss is infinite for means that the distribution cannot have.
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        # The loss is infinite where the predicted mean is outside the distribution's valid range.
         p, y = self.power, target.astype(np.float64, copy=False)[:, None]
-        mean = scores
+        mean = raw_prediction
         if self.is_log:
-            mean = np.exp(np.clip(scores, -LARGEST_SCORE, LARGEST_SCORE))
+            mean = np.exp(np.clip(raw_prediction, -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION))
         with np.errstate(all="ignore"):
             loss = self.half_deviance(y, mean)[:, 0]
             slope = (mean - y) * mean**-p
-            curvature = (1.0 - p) * mean**-p + p * y * mean ** (-p - 1.0)
+            hessian = (1.0 - p) * mean**-p + p * y * mean ** (-p - 1.0)
         if self.is_log:
-            slope, curvature = slope * mean, (curvature * mean + slope) * mean
-        is_known = np.isfinite(loss) & ((mean[:, 0] > 0.0) | (p == 0.0))
-        loss = np.where(is_known, loss, np.inf)
-        return LossTerms(loss, slope, curvature if order == 2 else None, None)
+            slope, hessian = slope * mean, (hessian * mean + slope) * mean
+        is_valid = np.isfinite(loss) & ((mean[:, 0] > 0.0) | (p == 0.0))
+        loss = np.where(is_valid, loss, np.inf)
+        return LossTerms(loss, slope, hessian if order == 2 else None, None)
 
 
 @dataclass(frozen=True, slots=True)
 class SquaredHingeLoss(Loss):
-    """``max(0, 1 - y z)^2`` with y = 1 or -1; the one-vs-rest losses of K > 2 classes are added."""
+    """Squared hinge loss ``max(0, 1 - y z)^2``, with y = 1 or -1.
+
+    For K > 2 classes, this is the sum of the one-vs-rest losses.
+    """
 
     n_outputs: int = 1
-    curvature_bound = 2.0
+    hessian_bound = 2.0
 
     def best_constant(self, mean: Array) -> Array:
-        share = mean[1:] if self.n_outputs == 1 else mean
-        return np.asarray(2.0 * share - 1.0)
+        frequency = mean[1:] if self.n_outputs == 1 else mean
+        return np.asarray(2.0 * frequency - 1.0)
 
 
 @dataclass(frozen=True, slots=True)
 class SquaredEpsilonInsensitiveLoss(Loss):
-    """``max(0, |z - y| - epsilon)^2``."""
+    """Squared epsilon-insensitive loss: ``max(0, |z - y| - epsilon)^2``."""
 
     epsilon: float
-    curvature_bound = 2.0
+    hessian_bound = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class HuberLoss(Loss):
-    """``width * h((z - y) / width)``, quadratic near the target and linear beyond.
+    """The loss ``width * h((z - y) / width)``, quadratic near the target and linear further away.
 
-    ``h(u)`` is ``u^2 / 2`` from `lower` to `upper`, and outside goes on with these slopes. The loss
-    is convex in score and width together. Huber's loss has ``lower = -upper``. With ``-q`` and
-    ``1 - q`` it is a smoothed pinball loss for quantile q, lower than the pinball loss by at most
+    ``h(u)`` is ``u^2 / 2`` between `lower` and `upper`, and continues linearly with these slopes
+    outside that interval. The loss is jointly convex in the raw prediction z and the width.
+
+    The standard Huber loss has ``lower = -upper``. With ``lower = -q`` and ``upper = 1 - q``, this
+    is a smoothed pinball loss for quantile q, which underestimates the pinball loss by at most
     ``width * max(q, 1 - q)^2 / 2``.
     """
 
-    # Slopes below and above the target.
+    # Slopes of the linear parts, for predictions below and above the target.
     lower: float
     upper: float
-    width: float = 1.0  # Positive. Requests have a last coefficient of 0 for it.
+    # The width must be positive. `Request.theta` ends with a placeholder coefficient of 0 for it.
+    width: float = 1.0
 
     @property
-    def curvature_bound(self) -> float:  # type: ignore[override]
+    def hessian_bound(self) -> float:  # type: ignore[override]
         return 1.0 / self.width
 
 
 @dataclass(frozen=True, slots=True)
 class PinballLoss(Loss):
-    """``lower (z - y)`` below the target and ``upper (z - y)`` above it, for a quantile.
+    """Pinball loss for quantiles: ``lower (z - y)`` below the target, ``upper (z - y)`` above.
 
-    The second derivative is 0, and given as 1 for methods that divide by it.
+    The true hessian is 0. It is reported as 1 because some methods divide by it.
     """
 
     lower: float  # negative
@@ -332,22 +348,22 @@ class PinballLoss(Loss):
 
     @property
     def level(self) -> float:
-        """Level of the quantile that has the least loss, from 0 to 1."""
+        """The quantile that minimises this loss, between 0 and 1."""
         return self.lower / (self.lower - self.upper)
 
-    def evaluate(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        away = scores - target.astype(np.float64, copy=False)[:, None]
-        slope = self.lower * (away < 0.0) + self.upper * (away > 0.0)
-        return LossTerms((slope * away)[:, 0], slope, np.ones_like(slope), None)
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        error = raw_prediction - target.astype(np.float64, copy=False)[:, None]
+        slope = self.lower * (error < 0.0) + self.upper * (error > 0.0)
+        return LossTerms((slope * error)[:, 0], slope, np.ones_like(slope), None)
 
 
 @dataclass(frozen=True, slots=True)
 class ElasticNetPenalty:
-    """``strength / 2 * sum(w^2) + absolute * sum(|w|)``."""
+    """Elastic-net penalty: ``strength / 2 * sum(w^2) + absolute * sum(|w|)``."""
 
     strength: float
     absolute: float
-    is_positive: bool = False  # whether negative coefficients are forbidden
+    is_positive: bool = False  # whether coefficients are constrained to be non-negative
 
     def __post_init__(self) -> None:
         for name in ("strength", "absolute"):
@@ -359,22 +375,23 @@ class ElasticNetPenalty:
 
     @property
     def is_smooth(self) -> bool:
-        """Whether the penalty has a gradient everywhere."""
+        """Whether the penalty is differentiable everywhere."""
         return self.absolute == 0.0 and not self.is_positive
 
     def value(self, coefficients: Array) -> float:
-        """Value at coefficients of any shape."""
+        """Compute the penalty for a coefficient array of any shape."""
         flat = coefficients.ravel()
-        square = float(flat @ flat) if self.strength else 0.0  # which may overflow
+        # The squared norm may overflow, so it is skipped when there is no L2 term.
+        square = float(flat @ flat) if self.strength else 0.0
         return 0.5 * self.strength * square + self.absolute * float(np.abs(flat).sum())
 
     def gradient(self, coefficients: Array) -> Array:
-        """Gradient of the smooth part, in the shape of the coefficients."""
+        """Compute the gradient of the L2 term, with the same shape as the coefficients."""
         return self.strength * coefficients
 
 
 @dataclass(frozen=True, slots=True)
 class L2Penalty(ElasticNetPenalty):
-    """``strength / 2 * sum(w^2)``, the penalty of ridge regression; 0 for none."""
+    """Ridge penalty ``strength / 2 * sum(w^2)``. A strength of 0 means no penalty."""
 
     absolute: float = 0.0

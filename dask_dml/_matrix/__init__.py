@@ -1,5 +1,5 @@
-"""The rows of a block in every form: dense, sparse, or numbers with categories.
+"""Operations on a block's feature matrix, whether it is dense, sparse or categorical.
 
-`rows` converts, selects, scores and stacks rows of any form. `categorical` keeps categories without
-indicator columns.
+`operations` converts, selects, scores and stacks matrices in any of these formats. `categorical`
+stores categorical features as codes, without materialising their one-hot encoding.
 """

@@ -1,4 +1,4 @@
-"""Memory that is used again."""
+"""A pool of reusable memory buffers."""
 
 from __future__ import annotations
 
@@ -10,29 +10,31 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-_LEAST_BYTES, _MOST_BYTES = 2**22, 2**26
+_MIN_BUFFER_BYTES, _MAX_POOLED_BYTES = 2**22, 2**26
 
 
-class SpareMemory:
-    """Makes arrays in memory that is used again once nothing refers to the last one.
+class BufferPool:
+    """Allocates arrays from buffers that return to the pool when the array is garbage collected.
 
-    Dask's workers return freed memory to the system at once. Getting it back may take as long as
-    filling it.
+    Dask workers release freed memory to the operating system immediately, and allocating it again
+    can take as long as filling it.
     """
 
     def __init__(self) -> None:
         self._free: list[memoryview] = []
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
-        """Return an array whose values are not set."""
+        """Return an uninitialised array, like `numpy.empty`."""
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
         memory = memoryview(b"")
-        with suppress(IndexError):  # another thread may take the last one after a check
+        # Checking for an empty list first would race with other threads.
+        with suppress(IndexError):
             memory = self._free.pop()
-        if len(memory) < n_bytes:  # pages that are not written to cost nothing
-            memory = np.empty(max(n_bytes, _LEAST_BYTES), np.uint8).data
-        found = np.frombuffer(memory, dtype, n_items)
-        if len(memory) <= _MOST_BYTES:
-            weakref.finalize(found, self._free.append, memory)
-        return found.reshape(shape)
+        if len(memory) < n_bytes:
+            # Over-allocating is free, because untouched pages use no physical memory.
+            memory = np.empty(max(n_bytes, _MIN_BUFFER_BYTES), np.uint8).data
+        array = np.frombuffer(memory, dtype, n_items)
+        if len(memory) <= _MAX_POOLED_BYTES:
+            weakref.finalize(array, self._free.append, memory)
+        return array.reshape(shape)

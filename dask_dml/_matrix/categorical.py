@@ -1,4 +1,4 @@
-"""Rows of numbers and categories, stored without indicator columns."""
+"""Blocks of numeric and categorical features that store codes instead of a one-hot encoding."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from numpy.typing import NDArray
 from dask_dml._utils.typing import Array
 
 NO_CATEGORY = -1
-# Rows whose codes are compared together.
+# `_reduce_codes` joins this many rows into one long row before it reduces them.
 _BUNDLE = 64
 
 
 @dataclass(frozen=True, eq=False)
 class CategoricalBlock:
-    """A matrix of numbers, followed by the one-hot columns of several categorical features.
+    """A matrix of numeric columns, followed by the one-hot encoding of categorical features.
 
-    Each categorical feature is a group of columns. A row has a 1 in the column of its category and
-    0 in the others; a row without a category has only zeros.
+    Each categorical feature corresponds to a *group* of one-hot columns, but only its integer codes
+    are stored. A row has a 1 in the column of its category and 0 in the rest of the group. If the
+    category is missing, the whole group is 0.
     """
 
     numbers: NDArray[Any]  # shape (n, m), float32 or float64
@@ -59,17 +60,17 @@ class CategoricalBlock:
         if isinstance(columns, slice) and columns.indices(n_columns) == (0, n_columns, 1):
             return block
         if columns == slice(0, 0):
-            # Dask keeps such a part of a block, to know the type of an array's chunks.
+            # Dask takes this empty slice as the ``meta`` that records the type of the chunks.
             return CategoricalBlock(block.numbers[:, :0], block.codes[:, :0], ())
         return block.to_csr()[:, columns]
 
     def take_columns(self, columns: NDArray[np.intp]) -> CategoricalBlock:
-        """Select columns by ascending number; a row may lose its category."""
+        """Select columns by ascending index. Categories that are not selected become missing."""
         edges = np.searchsorted(columns, [*self.offsets, self.shape[1]])
         codes = np.full_like(self.codes, NO_CATEGORY)
         for group, offset in enumerate(self.offsets):
             kept = columns[edges[group] : edges[group + 1]] - offset
-            # The last entry is that of rows without a category.
+            # The extra last entry maps NO_CATEGORY, which is -1, to itself.
             renumbered = np.full(self.sizes[group] + 1, NO_CATEGORY, np.int32)
             renumbered[kept] = np.arange(len(kept))
             codes[:, group] = renumbered[self.codes[:, group]]
@@ -106,40 +107,40 @@ class CategoricalBlock:
 
     @property
     def offsets(self) -> NDArray[np.int64]:
-        """First column of each group."""
+        """Index of the first one-hot column of each categorical feature."""
         return np.asarray(self.numbers.shape[1] + np.cumsum((0, *self.sizes))[:-1])
 
-    def find_defect(self) -> str:
-        """Describe codes outside their group; "" if all are valid."""
+    def describe_defect(self) -> str:
+        """Describe any codes that are out of range for their group; return "" if all are valid."""
         if not self.codes.size:
             return ""
-        least, most = self._reduce_codes(np.minimum), self._reduce_codes(np.maximum)
+        lowest, highest = self._reduce_codes(np.minimum), self._reduce_codes(np.maximum)
         for group, size in enumerate(self.sizes):
-            if not (least[group] >= NO_CATEGORY and most[group] < size):
-                found = f"{least[group]} to {most[group]}"
-                return f"codes from {found} in group {group}, which has {size} categories"
+            if not (lowest[group] >= NO_CATEGORY and highest[group] < size):
+                code_range = f"{lowest[group]} to {highest[group]}"
+                return f"codes from {code_range} in group {group}, which has {size} categories"
         return ""
 
     def _reduce_codes(self, extreme: np.ufunc) -> NDArray[np.int32]:
-        """Reduce the codes of each group, shape (c,)."""
-        # Long rows are much faster to reduce than short ones.
-        whole = len(self) - len(self) % _BUNDLE
-        found = self.codes[whole:]
-        if whole:
-            bundles = self.codes[:whole].reshape(-1, _BUNDLE * len(self.sizes))
-            found = np.vstack([extreme.reduce(bundles).reshape(_BUNDLE, -1), found])
-        return np.asarray(extreme.reduce(found))
+        """Return the minimum or maximum code of each group, shape (c,)."""
+        # NumPy reduces a few long rows much faster than many short ones, so we reshape first.
+        n_bundled = len(self) - len(self) % _BUNDLE
+        candidates = self.codes[n_bundled:]
+        if n_bundled:
+            bundles = self.codes[:n_bundled].reshape(-1, _BUNDLE * len(self.sizes))
+            candidates = np.vstack([extreme.reduce(bundles).reshape(_BUNDLE, -1), candidates])
+        return np.asarray(extreme.reduce(candidates))
 
 
-class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM take no sparse arrays
-    """A `CategoricalBlock` as a CSR matrix, for other libraries.
+class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM reject sparse arrays.
+    """A `CategoricalBlock` presented as a CSR matrix, for use by other libraries.
 
-    Its values are written out when they are first read, and estimators of this package read the
-    codes of the ``block`` instead.
+    The CSR arrays are built lazily, on first access. Estimators in this package never trigger that,
+    because they read the codes from ``block`` directly.
     """
 
     def __init__(self, values: Any, *args: Any, **options: Any) -> None:
-        """Take a block, or what SciPy makes new matrices of."""
+        """Wrap a `CategoricalBlock`, or pass any other arguments on to SciPy's constructor."""
         if not isinstance(values, CategoricalBlock):
             super().__init__(values, *args, **options)
             return
@@ -155,7 +156,7 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM take no spar
         return vars(self)[name]
 
     def __getitem__(self, key: Any) -> Any:
-        """Select rows, which keep their codes, or values."""
+        """Index the matrix. Selecting whole rows returns a `CodedMatrix` that keeps the codes."""
         rows, *columns = key if isinstance(key, tuple) else (key,)
         is_whole = columns in ([], [slice(None)])
         if "block" in vars(self) and is_whole and not isinstance(rows, int | np.integer):
@@ -163,6 +164,6 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM take no spar
         return super().__getitem__(key)
 
 
-def without_matrix(X: Any) -> Any:
-    """Return the block of a `CodedMatrix`, and other rows unchanged."""
+def unwrap_coded_matrix(X: Any) -> Any:
+    """Return the `CategoricalBlock` inside a `CodedMatrix`, or any other input unchanged."""
     return getattr(X, "block", X)

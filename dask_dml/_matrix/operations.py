@@ -1,4 +1,4 @@
-"""A block's rows in whatever form they are stored: converted, selected, scored and summed."""
+"""Conversion, selection, scoring and sums for dense, sparse and categorical blocks."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from dask_dml._utils.typing import Array
 BlockMatrix: TypeAlias = (
     NDArray[np.generic] | scipy.sparse.csr_array | scipy.sparse.csr_matrix | CategoricalBlock
 )
-Csr = Any  # scipy's sparse arrays and matrices share no base class with data and indices
+Csr = Any  # SciPy's sparse arrays and matrices have no common base class with data and indices.
 
-# Rows whose losses are summed together; with several outputs, fewer. The calls for a sub-block take
-# as long as some hundred rows.
+# Losses are summed in sub-blocks of this many rows, or fewer if there are several outputs. The call
+# overhead of one sub-block is about the cost of processing a few hundred rows.
 SUBBLOCK_ROWS = 16384
-# Size of copies that stay in a processor's cache.
+# Scratch copies are limited to this size, so that they stay in the CPU cache.
 _SCRATCH_BYTES = 2 * 1024 * 1024
 _MIN_SCRATCH_ROWS = 256
 
 
 def matrix_nbytes(X: Any) -> int:
-    """Count the bytes of a block; scipy's sparse matrices do not tell."""
+    """Return the size of a block in bytes. SciPy's sparse matrices have no ``nbytes`` attribute."""
     is_sparse = scipy.sparse.issparse(X)
     parts = (X.data, X.indices, X.indptr) if is_sparse else (X,)
     return sum(int(part.nbytes) for part in parts)
 
 
 def longest_row(X: Any) -> int:
-    """Return the largest number of values that a row stores; 0 for dense rows."""
+    """Return the maximum number of stored values per row, or 0 for a dense block."""
     if isinstance(X, np.ndarray):
         return 0
     if isinstance(X, CategoricalBlock):
@@ -44,7 +44,7 @@ def longest_row(X: Any) -> int:
 
 
 def stack_rows(blocks: Sequence[Any]) -> Any:
-    """Stack matrices of one form, which stays what it is."""
+    """Stack matrices of the same format vertically, preserving that format."""
     if isinstance(blocks[0], CategoricalBlock):
         numbers, codes = ([getattr(X, name) for X in blocks] for name in ("numbers", "codes"))
         return CategoricalBlock(np.concatenate(numbers), np.concatenate(codes), blocks[0].sizes)
@@ -53,21 +53,21 @@ def stack_rows(blocks: Sequence[Any]) -> Any:
     return np.concatenate(blocks)
 
 
-def take_rows(X: BlockMatrix, numbers: NDArray[np.intp]) -> BlockMatrix:
-    """Select rows by number."""
+def take_rows(X: BlockMatrix, indices: NDArray[np.intp]) -> BlockMatrix:
+    """Select rows by index."""
     # numpy.take is faster than indexing, except that it copies unaligned arrays first.
     if isinstance(X, np.ndarray) and X.flags.aligned:
-        return np.take(X, numbers, axis=0)
-    return X[numbers]
+        return np.take(X, indices, axis=0)
+    return X[indices]
 
 
 def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:
-    """Select columns by ascending number."""
+    """Select columns by index. The indices must be in ascending order."""
     if isinstance(X, CategoricalBlock):
         return X.take_columns(columns)
     if not isinstance(X, np.ndarray):
         return X[:, columns]
-    # numpy.take copies unaligned arrays first: a few rows at a time, the copies stay in cache.
+    # numpy.take copies unaligned arrays first. Working in small batches keeps that copy in cache.
     chosen = np.empty((len(X), len(columns)), X.dtype)
     rows = scratch_rows(X.shape[1])
     for start in range(0, len(X), rows):
@@ -77,14 +77,14 @@ def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:
 
 
 def is_csr(values: Any) -> bool:
-    """Whether values are a CSR array or matrix."""
+    """Return whether `values` is a CSR array or matrix."""
     return isinstance(values, scipy.sparse.csr_array | scipy.sparse.csr_matrix)
 
 
 def as_csr(values: Any, dtype: Any = None) -> Csr:
-    """Convert a sparse matrix to canonical CSR: columns sorted, none twice in a row.
+    """Convert a sparse matrix to canonical CSR format, with sorted indices and no duplicates.
 
-    Without a `dtype`, values become float64, unless they are float32.
+    If `dtype` is not given, float32 is preserved and all other dtypes are converted to float64.
     """
     dtype = dtype or (np.float32 if values.dtype == np.float32 else np.float64)
     is_ready = isinstance(values, scipy.sparse.csr_array) and values.dtype == dtype
@@ -96,10 +96,10 @@ def as_csr(values: Any, dtype: Any = None) -> Csr:
 
 
 def csr_rows(X: Csr, start: int, stop: int) -> Csr:
-    """Return a slice of the rows that shares its values with X."""
+    """Return the rows from `start` to `stop` as a view that shares its values with X."""
     first, last = X.indptr[start], X.indptr[stop]
     rows = type(X)((stop - start, X.shape[1]), dtype=X.dtype)
-    # Set as attributes, since the constructor copies arrays that are small parts of larger ones.
+    # We assign the attributes directly, because the constructor copies small views of large arrays.
     rows.data, rows.indices = X.data[first:last], X.indices[first:last]
     rows.indptr = X.indptr[start : stop + 1] - first
     rows.has_canonical_format = X.has_canonical_format
@@ -112,14 +112,14 @@ def row_counts(X: Csr) -> NDArray[np.int64]:
 
 
 def empty_csr(n_columns: int, dtype: np.dtype[Any]) -> Csr:
-    """Return a CSR array without rows, the ``meta`` of dask arrays with CSR blocks."""
+    """Return a CSR array with zero rows, for use as the ``meta`` of a dask array of CSR blocks."""
     return scipy.sparse.csr_array((0, n_columns), dtype=dtype)
 
 
-def find_defect(X: Any) -> str:
-    """Describe indices or codes by which compiled sums would leave their arrays; "" if valid."""
+def describe_defect(X: Any) -> str:
+    """Describe any indices or codes that would take a kernel out of bounds; return "" if none."""
     if isinstance(X, CategoricalBlock):
-        return X.find_defect()
+        return X.describe_defect()
     if X.format != "csr":
         return ""
     (n_rows, n_columns), indptr = X.shape, X.indptr
@@ -129,13 +129,13 @@ def find_defect(X: Any) -> str:
         return "row pointers that decrease"
     used = X.indices[: indptr[-1]]
     if len(used) and not (used.min() >= 0 and used.max() < n_columns):
-        return f"column numbers from {used.min()} to {used.max()}, where 0 to {n_columns - 1} are"
+        return f"column indices from {used.min()} to {used.max()}, expected 0 to {n_columns - 1}"
     return ""
 
 
 @dataclass(frozen=True, eq=False)
 class ColumnBlocks:
-    """Rows whose columns are split into blocks of shape (n, p_c), from left to right."""
+    """A matrix that is split by columns into blocks of shape (n, p_c), ordered left to right."""
 
     blocks: tuple[BlockMatrix, ...]
 
@@ -154,7 +154,7 @@ class ColumnBlocks:
 
 
 def column_edges(widths: Sequence[int]) -> tuple[int, ...]:
-    """First columns of blocks with these widths, and the end of the last block."""
+    """Return the first column of each block of the given widths, followed by the total width."""
     return (0, *accumulate(widths))
 
 
@@ -163,7 +163,7 @@ def column_edges(widths: Sequence[int]) -> tuple[int, ...]:
 
 @dataclass(frozen=True, slots=True)
 class ColumnMoments:
-    """Weighted sums of columns and of their squares, and least and largest values; shape (p,)."""
+    """Each column's weighted sum, weighted sum of squares, minimum and maximum; shape (p,)."""
 
     moment1: Array
     moment2: Array
@@ -184,7 +184,7 @@ class ColumnMoments:
 
 
 def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnMoments:
-    """Compute moments of the columns, zeros included."""
+    """Compute the moments of each column, including the implicit zeros of sparse blocks."""
     if isinstance(X, np.ndarray):
         from dask_dml._matrix.kernels.moments import column_moments
 
@@ -192,8 +192,8 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnMoments:
     n_rows, n_columns = X.shape
     moments, count = np.zeros((4, n_columns)), np.zeros(n_columns, np.int64)
     moments[2], moments[3] = np.inf, -np.inf
-    for own, part in iterate_parts(implicit_rows(X), SUBBLOCK_ROWS):
-        part.add_moments(np.empty(0) if weight is None else weight[own], moments, count)
+    for row_slice, part in iterate_parts(implicit_rows(X), SUBBLOCK_ROWS):
+        part.add_moments(np.empty(0) if weight is None else weight[row_slice], moments, count)
     has_zeros = count < n_rows
     np.minimum(moments[2], 0.0, out=moments[2], where=has_zeros)
     np.maximum(moments[3], 0.0, out=moments[3], where=has_zeros)
@@ -201,19 +201,21 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnMoments:
 
 
 class ImplicitRows(Protocol):
-    """Sparse rows, or rows with categories, with compiled sums over their stored values.
+    """A sparse or categorical matrix with compiled kernels that sum over its stored values.
 
-    A block never becomes dense: only stored values take time. The score of a row is summed in the
-    order of its columns, with the intercept last, and other sums in row order.
+    The block is never densified, so the cost is proportional to the number of stored values. A
+    row's score is summed in column order, with the intercept last. All other sums are taken in row
+    order.
 
-    Centring is implicit as well. With columns ``x - c``, scores are ``x w - c w``, gradients are
-    ``sum r x - c sum r``, and the Gram matrix is corrected by outer products of c. This loses
-    digits only for a column whose mean is large relative to its spread. With m rows and at least
-    one zero, the mean is at most ``sqrt(m)`` times the spread. Columns without zeros are centred
-    value by value.
+    Centring is also implicit. For centred columns ``x - c``, the scores are ``x w - c w``, the
+    gradients are ``sum r x - c sum r``, and the Gram matrix is corrected by outer products with c.
+    This loses precision only if a column's mean is large relative to its standard deviation. In a
+    column of m rows with at least one zero, the mean is at most ``sqrt(m)`` times the standard
+    deviation. Columns without zeros have no such bound, so each of their values is centred
+    explicitly.
 
-    Sums are added to arrays of the caller. `shift` is subtracted from stored values; it has shape
-    (p,), or (0,) for none.
+    The methods accumulate into arrays that the caller provides. `shift` is subtracted from the
+    stored values; it has shape (p,), or (0,) for no shift.
     """
 
     @property
@@ -222,32 +224,37 @@ class ImplicitRows(Protocol):
     def __getitem__(self, rows: slice) -> Self:
         """Return consecutive rows, without a copy."""
 
-    def find_full_columns(self) -> NDArray[np.bool_]:
-        """Mark the columns with a stored value in every row."""
+    def detect_full_columns(self) -> NDArray[np.bool_]:
+        """Return a mask of the columns that have a stored value in every row."""
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
-        """Write scores (n, K) for coef (p, K) and constant (K,)."""
+        """Write ``X @ coef + constant`` to `scores`; the shapes are (p, K), (K,) and (n, K)."""
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
-        """Add residuals (n, K) times rows to a gradient (p + 1, K), whose last row is for ones."""
+        """Add ``X.T @ residuals`` to `gradient`.
+
+        `residuals` has shape (n, K). `gradient` has shape (p + 1, K), with the intercept in the
+        last row.
+        """
 
     def start_gram(self) -> Array:
-        """Return zeros, to which `add_gram` adds."""
+        """Return a zero-filled accumulator for `add_gram`."""
 
-    def add_gram(self, shift: Array, curvatures: Array, sums: Array) -> None:
-        """Add the sums of a Gram matrix of rows with weights (n,)."""
+    def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
+        """Add the outer products of the rows, weighted by `hessians` (n,), to the accumulator."""
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
-        """Return the Gram matrix of centred columns and a column of ones, shape (p + 1, p + 1).
+        """Return the Gram matrix of the centred columns and a column of ones, (p + 1, p + 1).
 
-        The sums, which are overwritten, have the values less the shift. `center` is what is left
-        to subtract.
+        `sums` was accumulated with `shift` already subtracted from the values, and is overwritten.
+        `center` is the remainder that still has to be subtracted.
         """
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
-        """Add stored values to the fields of `ColumnMoments`, shape (4, p), and count them.
+        """Accumulate the stored values into `moments`, and their number per column into `count`.
 
-        The weight has shape (n,), or (0,) for none.
+        `moments` has shape (4, p), with one row per field of `ColumnMoments`. `weight` has shape
+        (n,), or (0,) if the rows are unweighted.
         """
 
 
@@ -255,7 +262,7 @@ Rows = TypeVar("Rows", bound=ImplicitRows)
 
 
 def implicit_rows(X: Any) -> ImplicitRows:
-    """Wrap sparse rows or rows with categories in their compiled sums."""
+    """Wrap a sparse or categorical block in the matching implementation of `ImplicitRows`."""
     if isinstance(X, CategoricalBlock):
         from dask_dml._matrix.kernels.codes import CodedRows
 
@@ -267,22 +274,26 @@ def implicit_rows(X: Any) -> ImplicitRows:
 
 
 def iterate_parts(rows: Rows, n_rows: int) -> Iterator[tuple[slice, Rows]]:
-    """Yield up to `n_rows` rows at a time, and their place."""
+    """Yield sub-blocks of at most `n_rows` rows, each as a pair of its row slice and its rows."""
     for start in range(0, rows.shape[0], n_rows):
-        own = slice(start, min(start + n_rows, rows.shape[0]))
-        yield own, rows[own]
+        row_slice = slice(start, min(start + n_rows, rows.shape[0]))
+        yield row_slice, rows[row_slice]
 
 
 def subblock_rows(n_outputs: int) -> int:
-    """Number of rows whose losses are summed together, before sub-blocks are added."""
+    """Return the number of rows per sub-block. Losses are summed within each sub-block first."""
     return max(SUBBLOCK_ROWS // n_outputs, 256)
 
 
 def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
-    """Split a center: a shift for stored values, and a center to correct sums by afterwards."""
+    """Split a centre into a part that is subtracted explicitly and a part that stays implicit.
+
+    The first part is the shift of the stored values in columns without zeros. The second part
+    covers the other columns, and is used to correct the sums afterwards.
+    """
     if not np.any(center):
         return np.empty(0), np.zeros_like(center)
-    full = rows.find_full_columns() & (center != 0.0)
+    full = rows.detect_full_columns() & (center != 0.0)
     if not full.any():
         return np.empty(0), center
     return np.where(full, center, 0.0), np.where(full, 0.0, center)
@@ -291,28 +302,29 @@ def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
 def score_parts(
     rows: Rows, theta: Array, shift: Array, center: Array
 ) -> Iterator[tuple[slice, Rows, Array]]:
-    """Yield sub-blocks of rows: their place, themselves and their scores; see `score_blocks`."""
+    """Yield the row slice, the rows and the scores of each sub-block; see `score_blocks`."""
     n_columns = rows.shape[1]
     coef = np.ascontiguousarray(theta[:, :n_columns].T)
     constant = theta[:, n_columns:].sum(axis=1) - (theta[:, :n_columns] * center).sum(axis=1)
     scores = np.empty((subblock_rows(len(theta)), len(theta)))
-    for own, part in iterate_parts(rows, len(scores)):
-        found = scores[: own.stop - own.start]
-        part.put_scores(shift, coef, constant, found)
-        yield own, part, found
+    for row_slice, part in iterate_parts(rows, len(scores)):
+        part_scores = scores[: row_slice.stop - row_slice.start]
+        part.put_scores(shift, coef, constant, part_scores)
+        yield row_slice, part, part_scores
 
 
 def scratch_rows(n_terms: int) -> int:
-    """Number of float64 rows that fit into the scratch memory, rounded down to a power of two."""
+    """Return how many float64 rows fit in the scratch buffer, rounded down to a power of two."""
     rows = _SCRATCH_BYTES // (8 * max(n_terms, 1))
     return max(_MIN_SCRATCH_ROWS, 1 << max(rows.bit_length() - 1, 0))
 
 
 def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterator[Array]:
-    """Yield sub-blocks of the design matrix: centred columns, and perhaps a column of ones.
+    """Yield sub-blocks of the design matrix: the centred columns and an optional column of ones.
 
-    They are float64 of shape (m, n_terms), with `n_terms` either p, or p + 1 for the column of ones
-    at the end. The caller may change them; the next sub-block overwrites the last.
+    Each sub-block is a float64 array of shape (m, n_terms), where `n_terms` is p, or p + 1 to
+    append the column of ones. All sub-blocks use the same buffer, so the caller may modify one but
+    must not keep it.
     """
     n_rows, n_columns = X.shape
     rows = scratch_rows(n_terms)
@@ -330,16 +342,16 @@ def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterato
 
 
 def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[slice, Array]]:
-    """Compute the scores of M models, on one sub-block of rows after the other.
+    """Compute the scores of M linear models, one sub-block of rows at a time.
 
-    `theta` has shape (M, q): coefficients of centred columns, and the intercept last if there is
-    one. Yields the place of each sub-block, and scores (m, M), which the next sub-block may
-    overwrite.
+    `theta` has shape (M, q) and holds the coefficients of the centred columns, followed by the
+    intercept if there is one. Yields the row slice of each sub-block and its scores of shape
+    (m, M). The next iteration may overwrite the scores.
     """
     if not isinstance(X, np.ndarray):
         rows = implicit_rows(X)
-        for own, _, scores in score_parts(rows, theta, *split_center(rows, center)):
-            yield own, scores
+        for row_slice, _, scores in score_parts(rows, theta, *split_center(rows, center)):
+            yield row_slice, scores
         return
     models, start = np.ascontiguousarray(theta.T), 0
     for design in design_blocks(X, len(models), center):
@@ -348,10 +360,10 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
 
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:
-    """Compute ``rows @ matrix``; compiled up to the number of terms from which BLAS is faster."""
+    """Compute ``rows @ matrix``, with our kernel for narrow matrices and BLAS for wide ones."""
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS, product
 
-    # One more for the column of ones.
+    # The limit allows one extra column for the intercept.
     if rows.shape[1] > GRAM_COLUMNS + 1:
         return np.asarray(rows @ matrix)
     return product(rows, matrix)

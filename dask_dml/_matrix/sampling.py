@@ -1,4 +1,4 @@
-"""Random samples of a block's rows. They depend on seeds only, not on the cluster or its faults."""
+"""Random sampling of rows. A sample depends only on its seed, not on the cluster or on failures."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from numpy.typing import NDArray
 from dask_dml._utils.typing import Array
 
 SAMPLE_SEED = 20151
-# Least probability of a row to be drawn for a Gram matrix, relative to the share of rows drawn.
-_LEAST_PROBABILITY = 0.5
-# Rows that are ranked together, so that they stay in a processor's cache.
+# When rows are sampled for a Gram matrix, a row's probability is at least this multiple of the
+# sampling fraction.
+_MIN_PROBABILITY = 0.5
+# Rows are hashed in batches of this size, so that a batch stays in the CPU cache.
 _PIECE_ROWS = 8192
 
 
-def rank_rows(numbers: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.uint64]:
-    """Give rows random ranks, which depend only on their numbers and the seed (splitmix64).
+def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.uint64]:
+    """Hash row indices to pseudo-random ranks with splitmix64.
 
-    The rows of a table with the smallest ranks are a random sample. It is the same whatever blocks
-    the rows are in.
+    A rank depends only on the row's index and the seed. The rows with the smallest ranks therefore
+    form a random sample that does not depend on how the table is split into blocks.
     """
-    ranks: NDArray[np.uint64] = np.array(numbers, np.uint64, order="C")
-    first = np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
+    ranks: NDArray[np.uint64] = np.array(indices, np.uint64, order="C")
+    offset = np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
     for start in range(0, ranks.size, _PIECE_ROWS):
         part = ranks.reshape(-1)[start : start + _PIECE_ROWS]  # a view
         part *= np.uint64(0x9E3779B97F4A7C15)
-        part += first
+        part += offset
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
             part ^= part >> np.uint64(shift)
             part *= np.uint64(factor)
@@ -38,31 +39,32 @@ def rank_rows(numbers: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     return ranks
 
 
-def count_draws(first: int, n_rows: int, shares: float | Array, seed: int) -> NDArray[np.uint8]:
-    """Count how often each row is drawn, from a ``first`` one on.
+def count_draws(first: int, n_rows: int, fractions: float | Array, seed: int) -> NDArray[np.uint8]:
+    """Return how many times each of ``n_rows`` rows is drawn, starting at the row index ``first``.
 
-    ``shares`` are those of the rows that are drawn at least once, at least twice, and so on.
+    ``fractions`` holds the fraction of rows that are drawn at least once, at least twice, and so
+    on.
     """
-    if np.min(shares) >= 1.0:
-        return np.full(n_rows, np.size(shares), np.uint8)
+    if np.min(fractions) >= 1.0:
+        return np.full(n_rows, np.size(fractions), np.uint8)
     ranks = rank_rows(np.arange(first, first + n_rows), seed)
     drawn = np.zeros(n_rows, np.uint8)
-    for share in np.atleast_1d(shares):
-        drawn += ranks < np.uint64(share * 2.0**64)
+    for fraction in np.atleast_1d(fractions):
+        drawn += ranks < np.uint64(fraction * 2.0**64)
     return drawn
 
 
 def choose_rows(ranks: NDArray[np.uint64], n_drawn: int) -> NDArray[np.intp]:
-    """Return the positions of the smallest ranks, in order."""
+    """Return the indices of the `n_drawn` smallest ranks, in ascending order of index."""
     if len(ranks) <= n_drawn:
         return np.arange(len(ranks))
     return np.sort(np.argpartition(ranks, n_drawn)[:n_drawn])
 
 
 def draw_sample(row_chunks: Sequence[int], n_drawn: int, seed: int = 0) -> list[NDArray[np.int64]]:
-    """Draw ``n_drawn`` rows of a table at random. They are the same whatever its chunks.
+    """Sample ``n_drawn`` rows of a table at random, independently of how it is chunked.
 
-    The result has the sorted positions in each chunk, counted from its own first row.
+    The result has one sorted array of indices per chunk, relative to the start of that chunk.
     """
     starts = np.cumsum((0, *row_chunks))
     rows, ranks = np.empty(0, np.int64), np.empty(0, np.uint64)
@@ -75,39 +77,40 @@ def draw_sample(row_chunks: Sequence[int], n_drawn: int, seed: int = 0) -> list[
     return [part - start for part, start in zip(parts, starts[:-1], strict=True)]
 
 
-def lower_bound_factor(gram_share: float) -> float:
-    """Factor that makes a sampled Gram matrix a lower bound of the whole one.
+def lower_bound_factor(gram_fraction: float) -> float:
+    """Return the factor that turns a sampled Gram matrix into a lower bound on the full one.
 
-    A drawn row is weighted by the inverse of its probability. Times the least probability, no row
-    counts for more than itself.
+    Each sampled row is weighted by the inverse of its sampling probability. Multiplying by the
+    smallest possible probability ensures that no row has a weight above 1.
     """
-    return gram_share if gram_share == 1.0 else _LEAST_PROBABILITY * gram_share
+    return gram_fraction if gram_fraction == 1.0 else _MIN_PROBABILITY * gram_fraction
 
 
 def sample_rows(
-    n_rows: int, share: float, seed: int | Sequence[int] = SAMPLE_SEED
+    n_rows: int, fraction: float, seed: int | Sequence[int] = SAMPLE_SEED
 ) -> NDArray[np.intp]:
-    """Draw one row from each of ``ceil(share * n_rows)`` equal strata; return their numbers."""
-    n_drawn = math.ceil(share * n_rows)
+    """Draw one row from each of ``ceil(fraction * n_rows)`` equal strata; return the indices."""
+    n_drawn = math.ceil(fraction * n_rows)
     edges = np.arange(n_drawn + 1) * n_rows // max(n_drawn, 1)
     within = np.random.default_rng(seed).random(n_drawn)
     return edges[:-1] + (within * np.diff(edges)).astype(np.intp)
 
 
-def draw_by_curvature(
-    generator: np.random.Generator, share: float, curvature: Array, coupling: Array | None
+def draw_by_hessian(
+    generator: np.random.Generator, fraction: float, hessian: Array, coupling: Array | None
 ) -> tuple[NDArray[np.intp], Array]:
-    """Draw rows for a Gram matrix; return their numbers, and weights that stand for all rows.
+    """Sample rows for a Gram matrix, and return their indices and importance weights.
 
-    Half of a row's probability is the same for all rows, and half is proportional to its curvature:
-    where most rows are predicted confidently, the few others make up the matrix.
+    Half of a row's sampling probability is uniform, and half is proportional to its hessian. When
+    most rows are predicted confidently, the few uncertain ones dominate the matrix and must not be
+    missed.
     """
-    total = curvature.sum(axis=1)
+    total = hessian.sum(axis=1)
     if coupling is not None:
         total -= (coupling * coupling).sum(axis=1)
     mean = float(total.mean())
     relative = total / mean if mean > 0.0 else np.ones_like(total)
-    probability = share * (_LEAST_PROBABILITY + (1.0 - _LEAST_PROBABILITY) * relative)
+    probability = fraction * (_MIN_PROBABILITY + (1.0 - _MIN_PROBABILITY) * relative)
     probability = np.minimum(probability, 1.0)
     drawn = np.flatnonzero(generator.random(len(total)) < probability)
     return drawn, 1.0 / probability[drawn]

@@ -1,9 +1,9 @@
-"""The summary of columns: counts, means, variances and extremes, which add up, and quantiles.
+"""Column statistics: mergeable counts, means, variances and extremes, as well as quantiles.
 
-Profiles, `TableVectorizer`, `ingest` and the other transformers use it. Sums of squares are taken
-about the mean and merged by the formulas of Chan, Golub & LeVeque (1983), so that columns far from
-zero keep their digits. Only the survey of a fit has sums of its own, `ColumnMoments`, which are
-weighted and compiled.
+They are used by profiles, `ingest`, `TableVectorizer` and the other transformers. Sums of squares
+are taken about the mean and merged with the formulas of Chan, Golub & LeVeque (1983), so columns
+with a large offset lose no precision. The data summary of a fit is the exception: it uses
+`ColumnMoments`, which supports sample weights and has compiled kernels.
 """
 
 from __future__ import annotations
@@ -23,19 +23,20 @@ from dask_dml._utils.typing import Array
 
 Counts = NDArray[np.int64]
 
-# Values processed at a time, so that they stay in the processor's cache, and the fewest rows.
+# Dense blocks are processed in tiles of this many values, so that a tile stays in the CPU cache.
+# A tile has at least `_TILE_ROWS` rows, however wide the block is.
 _TILE_VALUES = 2**16
 _TILE_ROWS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnStatistics:
-    """Statistics of some rows of p columns, in arrays of shape (p,), or of one column, in numbers.
+    """Statistics of p columns, as arrays of shape (p,), or of a single column, as scalars.
 
-    ``+`` adds the statistics of other rows. Without arguments, they are those of no rows.
+    ``+`` merges the statistics of two sets of rows. The default values describe zero rows.
     """
 
-    # Numbers of NaN, infinite and finite values.
+    # Counts of NaN, infinite and finite values.
     missing: Any = 0
     infinite: Any = 0
     n_finite: Any = 0
@@ -49,19 +50,19 @@ class ColumnStatistics:
 
     @classmethod
     def concatenate(cls, parts: Sequence[Self]) -> Self:
-        """Join the statistics of different columns."""
+        """Concatenate the statistics of different sets of columns."""
         return cls(*(np.concatenate([getattr(p, f.name) for p in parts]) for f in fields(cls)))
 
     @property
     def count(self) -> Counts:
-        """Number of rows that are not missing."""
+        """Number of non-missing values in each column."""
         count: Counts = self.n_finite + self.infinite
         return count
 
     @property
-    def missing_shares(self) -> ColumnStatistics:
-        """Statistics of columns that are 1 in the missing rows."""
-        return indicators(self.missing, self.count + self.missing)
+    def missingness(self) -> ColumnStatistics:
+        """Statistics of each column's missing-value indicator; the mean is the missing fraction."""
+        return indicator_statistics(self.missing, self.count + self.missing)
 
     @property
     def variance(self) -> Array:
@@ -70,29 +71,32 @@ class ColumnStatistics:
 
     @property
     def deviation(self) -> float:
-        """Standard deviation of one column; half the range where squares leave that of floats."""
+        """Standard deviation of a single column.
+
+        If the sum of squares overflows or underflows, half the range is returned instead.
+        """
         if self.n_finite and 0.0 < self.scatter < math.inf:
             return math.sqrt(self.scatter / self.n_finite)
         return float(0.5 * self.maximum - 0.5 * self.minimum) if self.n_finite else 0.0
 
     def take(self, columns: NDArray[np.intp]) -> Self:
-        """Select columns by number."""
+        """Select columns by index."""
         return type(self)(*(getattr(self, f.name)[columns] for f in fields(self)))
 
     def without(self, columns: NDArray[np.bool_]) -> Self:
-        """Return the statistics with the rows of some columns removed."""
-        none = ColumnStatistics()
-        pairs = ((getattr(none, f.name), getattr(self, f.name)) for f in fields(self))
+        """Return a copy in which the masked columns are reset to the statistics of zero rows."""
+        empty = ColumnStatistics()
+        pairs = ((getattr(empty, f.name), getattr(self, f.name)) for f in fields(self))
         return type(self)(*(np.where(columns, *pair) for pair in pairs))
 
     def __add__(self, other: Self) -> Self:
         n_finite = self.n_finite + other.n_finite
-        share = other.n_finite / np.maximum(n_finite, 1)
-        weight = self.n_finite * share
+        fraction = other.n_finite / np.maximum(n_finite, 1)
+        weight = self.n_finite * fraction
         with np.errstate(over="ignore", invalid="ignore"):
-            apart = other.mean - self.mean
-            mean = self.mean + apart * share
-            between = np.where(weight > 0.0, apart * apart * weight, 0.0)
+            delta = other.mean - self.mean
+            mean = self.mean + delta * fraction
+            between = np.where(weight > 0.0, delta * delta * weight, 0.0)
         return type(self)(
             self.missing + other.missing,
             self.infinite + other.infinite,
@@ -104,22 +108,24 @@ class ColumnStatistics:
         )
 
 
-def indicators(ones: Counts, n_rows: Counts) -> ColumnStatistics:
-    """Return the statistics of columns that are 1 in some of their rows, and 0 in the others."""
+def indicator_statistics(ones: Counts, n_rows: Counts) -> ColumnStatistics:
+    """Return the statistics of binary columns, given their numbers of ones and of rows."""
     return _constants(0.0, n_rows - ones) + _constants(1.0, ones)
 
 
 def _constants(value: float, n_rows: Counts) -> ColumnStatistics:
     """Return the statistics of columns with the same value in all rows."""
-    none, constant = np.zeros_like(n_rows), np.full(len(n_rows), value)
-    found = ColumnStatistics(none, none, n_rows, constant, np.zeros(len(n_rows)), value, value)
-    return found.without(n_rows == 0)
+    zeros, constant = np.zeros_like(n_rows), np.full(len(n_rows), value)
+    statistics = ColumnStatistics(
+        zeros, zeros, n_rows, constant, np.zeros(len(n_rows)), value, value
+    )
+    return statistics.without(n_rows == 0)
 
 
 def column_statistics(X: Any) -> ColumnStatistics:
     """Compute the statistics of the columns of one dense, CSR or categorical block.
 
-    A row without a category counts as missing in all indicator columns of its group.
+    A row with a missing category counts as missing in all one-hot columns of that feature.
     """
     if is_csr(X):
         return _sparse_statistics(X)
@@ -127,13 +133,15 @@ def column_statistics(X: Any) -> ColumnStatistics:
         parts = [column_statistics(X.numbers)]
         for codes, size in zip(X.codes.T, X.sizes, strict=True):
             known = codes[codes != NO_CATEGORY]
-            found = indicators(np.bincount(known, minlength=size), np.full(size, len(known)))
-            parts.append(replace(found, missing=np.full(size, len(codes) - len(known))))
+            one_hot = indicator_statistics(
+                np.bincount(known, minlength=size), np.full(size, len(known))
+            )
+            parts.append(replace(one_hot, missing=np.full(size, len(codes) - len(known))))
         return ColumnStatistics.concatenate(parts)
     total = ColumnStatistics()
     n_tile = max(_TILE_VALUES // max(X.shape[1], 1), _TILE_ROWS)
     for start in range(0, max(len(X), 1), n_tile):
-        # Sums along the memory are faster than sums of rows, and more accurate.
+        # We transpose because NumPy sums faster and more accurately along contiguous memory.
         total += value_statistics(np.ascontiguousarray(X[start : start + n_tile].T, np.float64))
     return total
 
@@ -143,22 +151,24 @@ def value_statistics(values: Array) -> ColumnStatistics:
     is_finite = np.isfinite(values)
     n_finite = is_finite.sum(axis=-1)
     missing = np.zeros_like(n_finite)
-    chosen: Any = True
+    mask: Any = True
     if not is_finite.all():
-        missing, chosen = np.isnan(values).sum(axis=-1), is_finite
-    minimum = values.min(axis=-1, where=chosen, initial=np.inf)
-    maximum = values.max(axis=-1, where=chosen, initial=-np.inf)
+        missing, mask = np.isnan(values).sum(axis=-1), is_finite
+    minimum = values.min(axis=-1, where=mask, initial=np.inf)
+    maximum = values.max(axis=-1, where=mask, initial=-np.inf)
     divisor = np.maximum(n_finite, 1)
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):  # see `deviation`
-        mean = values.sum(axis=-1, where=chosen) / divisor
-        if np.isinf(mean).any():  # the sum is too large, and the mean is not
-            mean = (values / divisor[..., None]).sum(axis=-1, where=chosen)
+        mean = values.sum(axis=-1, where=mask) / divisor
+        if np.isinf(mean).any():  # The sum overflowed, so divide before summing.
+            mean = (values / divisor[..., None]).sum(axis=-1, where=mask)
         # Without this, rounding would give a constant column a variance.
         mean = np.where(minimum == maximum, minimum, mean)
-        scatter = np.square(values - mean[..., None]).sum(axis=-1, where=chosen)
+        scatter = np.square(values - mean[..., None]).sum(axis=-1, where=mask)
     infinite = values.shape[-1] - n_finite - missing
-    found = missing, infinite, n_finite, mean, scatter, minimum, maximum
-    return ColumnStatistics(*(found if values.ndim > 1 else (each.item() for each in found)))
+    statistics = missing, infinite, n_finite, mean, scatter, minimum, maximum
+    return ColumnStatistics(
+        *(statistics if values.ndim > 1 else (each.item() for each in statistics))
+    )
 
 
 def _sparse_statistics(X: Csr) -> ColumnStatistics:
@@ -175,12 +185,14 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
         mean = np.bincount(columns, values, n_columns) / divisor
         mean = np.where(minimum == maximum, minimum, mean)
         values -= mean[columns]
-        # `bincount` adds one value after the other, and so makes errors that `sum` does not.
-        left = np.bincount(columns, values, n_columns) / divisor
+        # `bincount` sums sequentially and is less accurate than `sum`, so we correct the mean.
+        correction = np.bincount(columns, values, n_columns) / divisor
         squares = np.bincount(columns, values**2, n_columns)
-        scatter = np.maximum(squares - n_finite * left**2, 0.0)
+        scatter = np.maximum(squares - n_finite * correction**2, 0.0)
     infinite = n_stored - n_finite - missing
-    stored = ColumnStatistics(missing, infinite, n_finite, mean + left, scatter, minimum, maximum)
+    stored = ColumnStatistics(
+        missing, infinite, n_finite, mean + correction, scatter, minimum, maximum
+    )
     return stored + _constants(0.0, X.shape[0] - n_stored)
 
 
@@ -188,17 +200,17 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
 
 
 class Quantiles(NamedTuple):
-    """Quantiles of p columns, which were found among ``n_values`` values of each."""
+    """Quantiles of p columns, and the number of values that each was computed from."""
 
     n_values: Counts  # shape (p,)
-    values: Array  # one row for each probability, and nan for columns without a value
+    values: Array  # shape (probabilities, p); NaN for columns that have no values
 
 
-def find_quantiles(X: Any, probabilities: Array) -> Quantiles:
-    """Find quantiles of the columns of a dense, CSR or categorical block.
+def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
+    """Compute quantiles of the columns of a dense, CSR or categorical block.
 
-    Only values that are not zero are sorted. A row without a category has no value in the columns
-    of its group.
+    Only the nonzero values are sorted. A row with a missing category is ignored in the one-hot
+    columns of that feature.
     """
     n_rows, n_columns = X.shape
     n_known = np.full(n_columns, n_rows)
@@ -212,14 +224,14 @@ def find_quantiles(X: Any, probabilities: Array) -> Quantiles:
     order = np.lexsort((values, columns))
     n_stored = np.bincount(columns, minlength=n_columns)
     first = np.cumsum(n_stored) - n_stored
-    # Zeros that are not stored are between the negative and the positive values.
+    # In sorted order, the implicit zeros lie between the negative and the positive values.
     n_zeros = n_known - np.bincount(rows.indices, minlength=n_columns)
     n_negative = np.bincount(columns[values < 0.0], minlength=n_columns)
     n_values = n_stored + n_zeros
-    # Rounding first, so that 0.07 * 100 = 7.000000000000001 is not raised to 8.
-    place = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
-    place = np.maximum(place, 0)
-    is_zero = (place >= n_negative) & (place < n_negative + n_zeros)
-    at = first + np.where(place < n_negative, place, place - n_zeros)
-    found = np.append(values[order], 0.0)[np.where(is_zero, -1, np.minimum(at, len(values)))]
-    return Quantiles(n_values, np.where(n_values > 0, found, np.nan))
+    # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
+    rank = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
+    rank = np.maximum(rank, 0)
+    is_zero = (rank >= n_negative) & (rank < n_negative + n_zeros)
+    at = first + np.where(rank < n_negative, rank, rank - n_zeros)
+    quantiles = np.append(values[order], 0.0)[np.where(is_zero, -1, np.minimum(at, len(values)))]
+    return Quantiles(n_values, np.where(n_values > 0, quantiles, np.nan))

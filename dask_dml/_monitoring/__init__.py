@@ -1,7 +1,7 @@
-"""The page about fits in the Dask dashboard.
+"""Monitoring of fits: the history, progress bars and a page in the Dask dashboard.
 
-`sender.py` takes the histories of fits to the scheduler, a few times a second. There, a
-`Board` keeps the last fits, and `DashboardPlugin` serves them as JSON, as Prometheus metrics, and
-as the page `page.html`, which draws them in the browser. Reports of models are the same page in a
-file.
+`dashboard_client` sends the history of each running fit to the scheduler a few times per second.
+There, a `Board` keeps the most recent fits, and `DashboardPlugin` serves them as JSON, as
+Prometheus metrics, and as the page `dashboard.html`, which renders them in the browser. A model
+report is the same page saved as a file.
 """

@@ -1,4 +1,4 @@
-"""The client's side of the page: it tells the scheduler what is going on."""
+"""The client side of the dashboard page, which sends the progress of fits to the scheduler."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from weakref import WeakSet
 from distributed import Client
 
 from dask_dml._distributed.client import (
-    REFUSALS,
+    SCHEDULER_ERRORS,
     import_on_scheduler,
     in_loop,
     is_connected,
@@ -22,15 +22,15 @@ from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)
 
-# Seconds between two messages, and what each worker in them adds.
+# The minimum interval between updates, and the interval per worker on large clusters, in seconds.
 _PAUSE_S, _WORKER_S = 0.2, 1e-3
-# Clients whose scheduler has the page.
+# These clients have already registered the dashboard plugin on their scheduler.
 _with_page: WeakSet[Client] = WeakSet()
 
 
 @contextmanager
 def shown_on_dashboard(client: Client | None, history: History) -> Iterator[None]:
-    """Show a fit on the dashboard of the client's cluster while it runs, and afterwards."""
+    """Publish a fit on the cluster's dashboard, where it stays visible after it ends."""
     if client is not None and is_connected(client):
         in_loop(client, _send(client, history))
     try:
@@ -42,18 +42,18 @@ def shown_on_dashboard(client: Client | None, history: History) -> Iterator[None
 
 
 def pause_after_s(n_workers: int) -> float:
-    """Return the time until the next message; those about a thousand workers are long."""
+    """Return the seconds until the next update. Updates grow with the number of workers."""
     return max(_PAUSE_S, _WORKER_S * n_workers)
 
 
 async def _send(client: Client, history: History) -> None:
-    """Send what is new of a fit until it has ended, in the client's event loop."""
+    """Send incremental updates until the fit ends. This runs in the client's event loop."""
     n_sent, is_running = 0, True
     try:
         if client not in _with_page:
             await _add_page(client)
         while is_running and is_connected(client):
-            # A fit that has ended by now is sent whole.
+            # Check this before taking the snapshot, so that the last update includes the fit's end.
             is_running = history.ended_s is None
             message = history.describe(n_sent)
             n_sent += len(message["rounds"]["round"])
@@ -61,12 +61,12 @@ async def _send(client: Client, history: History) -> None:
             await scheduler.dml_fit(client=client.id, version=__version__, fit=message)
             if is_running:
                 await asyncio.sleep(pause_after_s(len(message["workers"])))
-    except REFUSALS as error:
+    except SCHEDULER_ERRORS as error:
         logger.info("the dashboard shows no fits: %r", error)
 
 
 async def _add_page(client: Client) -> None:
-    # Late, since fits without a cluster need no web server.
+    # Imported lazily, because local fits do not need the web server code.
     from dask_dml._monitoring.dashboard import NAME, DashboardPlugin
 
     await import_on_scheduler(client, DashboardPlugin.__module__)

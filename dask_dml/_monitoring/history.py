@@ -1,4 +1,4 @@
-"""The history of a fit: its rounds and events as tables, what its workers did, and a diagnosis."""
+"""The history of a fit: tables of its rounds and faults, worker timings, and a diagnosis."""
 
 from __future__ import annotations
 
@@ -41,49 +41,49 @@ HISTORY_COLUMNS = {
     "n_iter": np.int64,
     "what": np.object_,
 }
-# Reason for the end of work that has no rounds, and the stage of work that has some.
+# `DONE` is the stopping reason of a call without rounds. `_ROUNDS` names the training stage.
 DONE, _ROUNDS = "done", "fitting"
 FAULT_COLUMNS = (
     "when", "round", "kind", "worker", "evidence", "action", "cost_s", "recomputed_blocks",
 )  # fmt: skip
-# Facts that the page on the dashboard shows.
+# These fields are sent to the dashboard page.
 _SHOWN_COLUMNS = (
     "round", "time_s", "n_iter", "objective", "held_out", "gap", "passes", "bytes", "kind",
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
 _SHOWN_FAULTS = ("kind", "worker", "evidence", "action", "cost_s")
-# The highest derivative of a round in words, by its order.
+# The display name of a round, indexed by the order of its highest derivative.
 _KINDS = ("sums", "gradients", "Hessians")
-# Runs of consecutive blocks that are named.
-_MOST_RUNS = 4
-# Smaller losses of time are no findings: in seconds, and relative to the fit.
-_LEAST_S = 1.0
-_LEAST_SHARE = 0.2
-# Events of workers that were late, and not lost.
+# If a worker's blocks form more ranges than this, only their count is shown.
+_MAX_RANGES = 4
+# A delay is reported only if it reaches both this many seconds and this fraction of the fit's time.
+_MIN_LOST_S = 1.0
+_MIN_LOST_FRACTION = 0.2
+# These events indicate that a worker was slow rather than lost.
 _LATE = ("worker-suspected", "work-duplicated")
 
 
 class WorkerTimes:
-    """Adds up the times of all rounds.
+    """Accumulates how long each worker spent computing, waiting and communicating.
 
-    A round ends with its busiest worker. So the sums of the busiest worker's and of the wall time
-    belong to all workers, and each needs only its own computing time.
+    A round ends when its busiest worker finishes. The busiest worker's time and the wall time are
+    therefore summed once for all workers, and only the compute time is tracked per worker.
     """
 
     def __init__(self) -> None:
-        # Rows of the array below by worker. The array has the computing time of each worker, and
-        # the sums of the busiest worker's and of the wall time when the worker came.
+        # `_rows` maps each worker to its row of `_times_s`. A row holds the worker's compute time,
+        # followed by the two values of `_sums_s` at the time when the worker joined.
         self._rows: dict[str, int] = {}
         self._times_s = np.empty((0, 3))
-        self._sums_s = np.zeros(2)  # the busiest worker's and the wall time
-        # Workers of the last round, which are nearly always those of the next, and their rows.
+        self._sums_s = np.zeros(2)  # total time of the busiest workers, and total wall time
+        # The last round's workers and their rows are cached, since they rarely change.
         self._last: list[str] = []
         self._last_rows: list[int] = []
         self._placement: Mapping[int, str] = {}
         self._blocks: dict[str, str] = {}
 
     def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
-        """Add a round, and return the computing time of each of its workers."""
+        """Record a round, and return the compute time of each worker in it."""
         workers = list(result.busy_s)
         if workers != self._last:
             rows, n_known = self._rows, len(self._rows)
@@ -100,13 +100,13 @@ class WorkerTimes:
         return busy_s
 
     def describe(self) -> dict[str, dict[str, Any]]:
-        """Return the seconds of each worker by what it did, and its blocks."""
+        """Return each worker's seconds per activity, and the blocks that it holds."""
         times_s = self._times_s
         computing_s, (busiest_s, wall_s) = times_s[:, 0], (self._sums_s - times_s[:, 1:]).T
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
         sending_s = np.maximum(wall_s - busiest_s, 0.0)
         columns = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
-        # Another thread may add a worker meanwhile, which has no times yet.
+        # Another thread may just have added a worker that has no times yet, hence `strict=False`.
         return {
             worker: {
                 "computing_s": computing,
@@ -119,7 +119,7 @@ class WorkerTimes:
 
 
 def _name_blocks(placement: Mapping[int, str]) -> dict[str, str]:
-    """Name the blocks of each worker, such as "0-7, 12"."""
+    """Format each worker's block indices as ranges, such as "0-7, 12"."""
     blocks: dict[str, list[int]] = {}
     for block, worker in sorted(dict(placement).items()):
         blocks.setdefault(worker, []).append(block)
@@ -127,30 +127,30 @@ def _name_blocks(placement: Mapping[int, str]) -> dict[str, str]:
     for worker, own in blocks.items():
         runs = np.split(own, np.flatnonzero(np.diff(own) > 1) + 1)
         names[worker] = ", ".join(f"{r[0]}-{r[-1]}" if len(r) > 1 else str(r[0]) for r in runs)
-        if len(runs) > _MOST_RUNS:
+        if len(runs) > _MAX_RANGES:
             names[worker] = f"{len(own):,} blocks"
     return names
 
 
 @dataclass
 class History:
-    """Listener that collects rounds and events of workers."""
+    """A callback that records the rounds and fault events of a fit."""
 
-    estimator: str = ""  # name of its class
+    estimator: str = ""  # class name
     run_id: str = ""
-    # Times in seconds since 1970.
+    # The start and end of the fit, as Unix timestamps.
     started_s: float = field(default_factory=time.time)
     ended_s: float | None = None
-    ending: str = ""  # reason for the end
-    stage: str = ""  # what is going on
-    stages_s: dict[str, float] = field(default_factory=dict)  # seconds of earlier stages
-    run: RunSpec | None = None  # description of the fit, once the data are known
+    ending: str = ""  # why the fit stopped
+    stage: str = ""  # the current stage
+    stages_s: dict[str, float] = field(default_factory=dict)  # duration of each earlier stage
+    run: RunSpec | None = None  # None until the size of the data is known
     workers: WorkerTimes = field(default_factory=WorkerTimes)
-    rows: list[dict[str, object]] = field(default_factory=list)  # one for each round
-    # One for each event of the workers.
+    rows: list[dict[str, object]] = field(default_factory=list)  # one per round
+    # This list has one entry per fault event.
     faults: list[dict[str, object]] = field(default_factory=list)
-    # Solver, the reason for its choice, and the place of computation. For columns in several
-    # blocks, `layout` says whether they were brought together, and why.
+    # The solver, why it was chosen, and where the fit ran. If the features were split across
+    # column blocks, `layout` explains whether they were merged, and why.
     solver: str = ""
     why: str = ""
     where: str = ""
@@ -162,16 +162,16 @@ class History:
         elif isinstance(event, FitStarted):
             self.run, self.solver, self.why = event.run, event.run.solver, event.run.why
             self._begin(_ROUNDS)
-            self.workers.add(event.survey)
-            self.add_faults(event.survey.faults, event.first_round - 1)
+            self.workers.add(event.summary)
+            self.add_faults(event.summary.faults, event.first_round - 1)
         elif isinstance(event, FitEnded):
             self.run, self.ending = event.run, event.reason
         elif isinstance(event, RoundEnded):
-            if self.stage != _ROUNDS:  # functions were compiled in this round
+            if self.stage != _ROUNDS:  # a compilation stage interrupted this round
                 self._begin(_ROUNDS)
             busy_s = self.workers.add(event.result)
             busiest, mean_s = int(busy_s.argmax()), float(busy_s.mean())
-            most_s = float(busy_s[busiest])
+            max_s = float(busy_s[busiest])
             self.add_faults(event.result.faults, event.round)
             self.rows.append(
                 {
@@ -181,8 +181,8 @@ class History:
                     "held_out": event.held_out,
                     "gap": event.gap,
                     "seconds": event.result.seconds,
-                    "busy_s": most_s,
-                    "balance": most_s / mean_s if mean_s > 0.0 else 1.0,
+                    "busy_s": max_s,
+                    "balance": max_s / mean_s if mean_s > 0.0 else 1.0,
                     "busiest": list(event.result.busy_s)[busiest],
                     "bytes": event.result.nbytes,
                     "passes": event.passes,
@@ -199,21 +199,21 @@ class History:
         self.stages_s, self.stage, self._began_s = self._measure_stages(), stage, time.time()
 
     def _measure_stages(self) -> dict[str, float]:
-        """Return the seconds of each stage so far."""
+        """Return the seconds spent in each stage so far, including the current one."""
         if not self.stage:
             return {}
         seconds = (self.ended_s or time.time()) - self._began_s
         return self.stages_s | {self.stage: self.stages_s.get(self.stage, 0.0) + seconds}
 
     def end(self, reason: str = "") -> None:
-        """Note the end of the fit, and an error as its reason."""
+        """Record that the fit has ended. If it failed, ``reason`` describes the error."""
         self.ending = reason or self.ending or DONE
         self.ended_s = time.time()
 
     def describe(self, first: int = 0) -> dict[str, Any]:
-        """Describe the fit as plain data, with the rounds from a first one on.
+        """Return a JSON-serializable snapshot of the fit, for `dashboard.html` to render.
 
-        `page.html` draws it.
+        Only the rounds from index ``first`` onwards are included.
         """
         rows = self.rows[first:]
         return {
@@ -228,7 +228,7 @@ class History:
             "is_on_cluster": self.where.startswith("on a cluster"),
             "solver": self.solver,
             "why": self.why,
-            # Known once the data are.
+            # The sizes are 0 until the data has been read.
             **{name: plain_json(getattr(self.run, name, 0)) for name in _SHOWN_SIZES},
             "rounds": {name: plain_json([row[name] for row in rows]) for name in _SHOWN_COLUMNS},
             "workers": self.workers.describe(),
@@ -240,28 +240,35 @@ class History:
         }
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
-        """Add events of a round."""
+        """Record the fault events that occurred in round ``number``."""
         for fault in faults:
             when = pd.Timestamp(fault.time_s, unit="s", tz="UTC")
             self.faults.append({"when": when, "round": number, **fault.as_message()})
 
     def frame(self) -> pd.DataFrame:
-        """Return a row for each round.
+        """Return the history as a table with one row per round.
 
         Returns
         -------
         DataFrame
-            Columns are `round`; `objective` at the evaluated point, in the last row at the result;
-            `held_out`, the objective on held-out rows, only if there are some;
-            `gap`, the upper bound of the relative gap; `seconds` of wall time; `busy_s`, the
-            computing time of the busiest worker; `balance`, that time over the mean of all workers;
-            `busiest`, that worker's address;
-            `bytes` that were sent between processes; `passes` over the full data so far;
-            `workers`; `faults`, the number of rows in `faults_frame` for this round; `order`, 2 if
-            the Hessian was computed; `n_iter`, the number of accepted steps so far; `what` was
-            computed, in words. ``attrs`` has `solver`, `why`, `where` and `layout`, see `History`.
+            Its ``attrs`` hold `solver`, `why`, `where` and `layout` (see `History`). Its columns:
+
+            - `round`: the index of the round.
+            - `objective`: at the evaluated point, or at the final solution in the last row.
+            - `held_out`: the objective on the validation set; only present if there is one.
+            - `gap`: an upper bound on the relative optimality gap.
+            - `seconds`: the wall time.
+            - `busy_s`, `busiest`: the compute time and the address of the busiest worker.
+            - `balance`: `busy_s` divided by the mean compute time of all workers.
+            - `bytes`: the bytes sent between processes.
+            - `passes`: the passes over the full data so far.
+            - `workers`: the number of workers.
+            - `faults`: the number of rows in `faults_frame` for this round.
+            - `order`: the highest derivative computed, which is 2 for the Hessian.
+            - `n_iter`: the number of accepted steps so far.
+            - `what`: a description of what was computed.
         """
-        # A third of the time that `astype` would take, which shows in small fits.
+        # Building typed columns is three times as fast as `astype`, which matters for small fits.
         columns = {
             name: pd.Series([row[name] for row in self.rows], dtype=dtype)
             for name, dtype in HISTORY_COLUMNS.items()
@@ -276,25 +283,25 @@ class History:
         return frame
 
     def faults_frame(self) -> pd.DataFrame:
-        """Return a row for each event of the workers; round -1 is before the first round."""
+        """Return a table with one row per fault event. Round -1 means before the first round."""
         return pd.DataFrame(self.faults, columns=list(FAULT_COLUMNS))
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One cause of trouble."""
+    """A problem that `diagnose` detected, with its evidence and a suggested fix."""
 
     cause: str  # a few words, such as "uneven load"
     evidence: str
     advice: str
-    lost_s: float  # time that it cost, in seconds; infinite if it may have changed the result
+    lost_s: float  # seconds lost; infinite if the problem may have changed the result
 
     def __str__(self) -> str:
         return f"{self.cause}: {self.evidence}. {self.advice}."
 
 
 class Diagnosis(tuple[Finding, ...]):
-    """Findings, the most important one first. Prints as sentences; empty if all went well."""
+    """A tuple of findings, most important first, that prints as sentences."""
 
     __slots__ = ()
 
@@ -304,19 +311,19 @@ class Diagnosis(tuple[Finding, ...]):
 
 _ADVICE = {
     "wrong gradients": DISAGREE_ADVICE[0].upper() + DISAGREE_ADVICE[1:],
-    "steps that are too long": "Scale the columns to similar sizes; with stochastic gradients, "
-    "choose a smaller eta0 or learning_rate='optimal'; out of step, "
+    "steps that are too long": "Scale the features to similar ranges; with SGD, "
+    "choose a smaller eta0 or learning_rate='optimal'; in an asynchronous fit, use "
     "Runtime(consistency='bounded', staleness=1)",
-    "late changes": "Retire this worker, or have the others wait for it: "
+    "late changes": "Retire this worker, or make the others wait for it: "
     "Runtime(consistency='bounded', staleness=4)",
-    "lost workers": "Look into the logs of these workers: they were killed, had too little memory, "
-    "or their machines were taken away",
-    "busy workers": "Look for jobs of others on these workers and machines, and fit when they are "
-    "done or on workers of your own",
-    "uneven load": "Cut the data into more blocks, which can be moved to other workers",
+    "lost workers": "Check the logs of these workers: they were killed, ran out of memory, "
+    "or their machines were preempted",
+    "busy workers": "Check for other jobs on these workers and machines, and fit when they are "
+    "done or on dedicated workers",
+    "uneven load": "Split the data into more blocks, which can be moved to other workers",
     "messages": "Use fewer workers, larger blocks or Runtime(client='local')",
 }
-# Other ways to train, which help the estimators that have them.
+# These training plans are suggested as an alternative fix, if the estimator supports them.
 _OTHER_PLANS: dict[str, tuple[str, dict[str, Any]]] = {
     "uneven load": ("do not wait for the slowest", {"consistency": "async"}),
     "messages": ("send smaller ones", {"consistency": "async", "compression": "int8"}),
@@ -326,18 +333,19 @@ _OTHER_PLANS: dict[str, tuple[str, dict[str, Any]]] = {
 def diagnose(
     history: pd.DataFrame, faults: pd.DataFrame, has_plan: Callable[[TrainingPlan], bool]
 ) -> Diagnosis:
-    """Find what cost a fit its result or much of its time, by an estimator's history and faults.
+    """Detect problems that affected the result of a fit or cost it significant time.
 
-    ``has_plan`` says whether the estimator can be trained in some way, which is advised only then.
+    ``has_plan`` returns whether the estimator supports a training plan. Only supported plans are
+    recommended.
     """
-    least_s = max(_LEAST_S, _LEAST_SHARE * float(history["seconds"].sum()))
-    found = [*_find_events(history, faults), *_find_delays(history, faults)]
+    min_s = max(_MIN_LOST_S, _MIN_LOST_FRACTION * float(history["seconds"].sum()))
+    candidates = [*_detect_faults(history, faults), *_detect_delays(history, faults)]
     findings = [
         Finding(cause, evidence, _advise(cause, has_plan), float(lost_s))
-        for cause, evidence, lost_s in found
-        if lost_s >= least_s
+        for cause, evidence, lost_s in candidates
+        if lost_s >= min_s
     ]
-    # The sort is stable: causes that change results are in the order of the search.
+    # The sort is stable, so findings with an infinite `lost_s` keep the order of their detection.
     return Diagnosis(sorted(findings, key=lambda finding: -finding.lost_s))
 
 
@@ -351,14 +359,14 @@ def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
     return advice
 
 
-def _find_events(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
-    """Yield the cause, evidence and lost time of each kind of trouble in the events."""
+def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
+    """Yield (cause, evidence, seconds lost) for each problem that the fault events reveal."""
     kinds, costly = faults["kind"], faults[faults["cost_s"] > 0.0].sort_values("cost_s")
     if not (events := faults[kinds == DISAGREE]).empty:
         evidence = f"those of {_list_workers(events)} disagree with the others: "
         yield "wrong gradients", evidence + events["evidence"].iloc[0], math.inf
     if not (events := faults[kinds == TOO_FAR]).empty:
-        # A fit with a certified gap has only lost time.
+        # If the gap is certified, the result is still correct and the fit has only lost time.
         is_certified = history["gap"].notna().iloc[-1]
         lost_s = events["cost_s"].sum() if is_certified else math.inf
         yield "steps that are too long", events["evidence"].iloc[-1], lost_s
@@ -383,11 +391,11 @@ def _list_workers(events: pd.DataFrame) -> str:
     return ", ".join(sorted(set(events["worker"])))
 
 
-def _find_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
-    """Yield the cause, evidence and lost time of each kind of delay in the rounds."""
-    if history.empty:  # a fit of one pass
+def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tuple[str, str, float]]:
+    """Yield (cause, evidence, seconds lost) for each delay that the round timings reveal."""
+    if history.empty:  # single-pass fits have no rounds
         return
-    # Others waited while the busiest worker was not done.
+    # On average, a worker waits for the difference between the longest and the mean compute time.
     waits_s = history["busy_s"] * (1.0 - 1.0 / history["balance"])
     worst = history.iloc[int(waits_s.to_numpy().argmax())]
     yield (

@@ -1,4 +1,4 @@
-"""Progress bars of fits, in a terminal or a notebook."""
+"""A progress bar for fits, in a terminal or a notebook."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dask_dml._utils.config import DELAY_S, shows_progress_bars
 if TYPE_CHECKING:
     from tqdm import tqdm
 
-# The remaining time is a guess, which is not shown before this share is done.
-_TELLING_SHARE = 0.1
+# The estimate of the remaining time is unreliable, and hidden, until this fraction is done.
+_MIN_FRACTION_FOR_ETA = 0.1
 
-# Seconds after which a bar is drawn again if nothing happens.
+# The bar is redrawn at this interval in seconds, even if no event arrives.
 _TICK_S = 1.0
 _STAGE_FORMAT = "{desc}: {elapsed}{postfix}"
 _ROUNDS_FORMAT = "{desc}: {percentage:3.0f}%|{bar:20}| {elapsed}{postfix}"
@@ -29,8 +29,8 @@ _FIT_LOGGERS = [
     logging.getLogger(f"dask_dml.{name}") for name in ("_engine", "_distributed", "_asynchronous")
 ]
 _DASK = tuple(map(logging.getLogger, ("distributed.scheduler", "distributed.nanny")))
-# Warnings of Dask about lost workers. The fit says the same in fewer words.
-_KNOWN = (
+# These Dask warnings about lost workers are suppressed, because the fit logs a shorter version.
+_REDUNDANT_WARNINGS = (
     "caused the cluster to lose already computed task",
     "workers died while trying to run it",
     "Restarting worker",
@@ -38,18 +38,21 @@ _KNOWN = (
 
 
 class ProgressBar:
-    """Listener that shows how far a fit is, on stderr or in the notebook.
+    """A callback that shows the progress of a fit, on stderr or in a notebook.
 
     Examples
     --------
     >>> import dask_dml as dml
     >>> from dask_dml.linear_model import LogisticRegression
     >>> model = LogisticRegression(callbacks=[dml.ProgressBar()])
+    >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
     """
 
     def __init__(self) -> None:
         self._bar: tqdm[Any] | None = None
-        self._first: tuple[float, float] | None = None  # share and time after the first round
+        self._first: tuple[float, float] | None = (
+            None  # (fraction done, time) after the first round
+        )
         self._is_in_rounds = False
 
     def __call__(self, event: Event) -> None:
@@ -59,7 +62,7 @@ class ProgressBar:
         if bar is None:
             return
         if isinstance(event, StageStarted):
-            # Its time says nothing about that of the rounds.
+            # Restart the time estimate, because this stage would distort the time per round.
             self._first = None
             if self._is_in_rounds:
                 bar.set_postfix_str(event.what, refresh=False)
@@ -70,89 +73,90 @@ class ProgressBar:
         elif isinstance(event, FitStarted):
             self._start(bar, event.run)
         elif isinstance(event, RoundEnded):
-            share, now_s = self._course.follow(event), time.monotonic()
-            # Earlier rounds may belong to another run, and the first one compiles.
-            self._first = self._first or (share, now_s)
-            done, passed_s = share - self._first[0], now_s - self._first[1]
+            fraction, now_s = self._estimator.update(event), time.monotonic()
+            # Measure the speed from the end of the first round seen here. That round includes
+            # compilation, and earlier ones may come from a checkpoint.
+            self._first = self._first or (fraction, now_s)
+            done, elapsed_s = fraction - self._first[0], now_s - self._first[1]
             text = f"round {event.round + 1}, objective {event.objective:.6g}"
             may_stop = math.isfinite(event.held_out)
             if may_stop:
-                text += f", {event.held_out:.6g} on held-out rows"
-            left_s = passed_s * (1.0 - share) / done if done > 0.0 else 0.0
-            if share > _TELLING_SHARE and left_s >= 1.0:
+                text += f", {event.held_out:.6g} on the validation set"
+            left_s = elapsed_s * (1.0 - fraction) / done if done > 0.0 else 0.0
+            if fraction > _MIN_FRACTION_FOR_ETA and left_s >= 1.0:
                 text += f", {'at most' if may_stop else 'about'} {left_s:,.0f} s left"
             bar.set_postfix_str(text, refresh=False)
-            bar.update(100.0 * share - bar.n)
+            bar.update(100.0 * fraction - bar.n)
         else:
-            is_sure = math.isfinite(event.gap)
-            sure = f", at most {event.gap:.0e} above the optimum" if is_sure else ""
+            has_bound = math.isfinite(event.gap)
+            bound = f", at most {event.gap:.0e} above the optimum" if has_bound else ""
             if not self._is_in_rounds:
                 bar.set_description_str(bar.desc.partition(",")[0], refresh=False)
                 bar.bar_format = _ROUNDS_FORMAT
-            bar.set_postfix_str(f"{event.reason}{sure}", refresh=False)
+            bar.set_postfix_str(f"{event.reason}{bound}", refresh=False)
             bar.update(100.0 - bar.n)
             self.close()
 
     def close(self) -> None:
-        """End the bar, also of a fit that failed."""
+        """Close the bar. This is also called when a fit fails."""
         if self._bar is not None:
             self._end()
             self._bar.close()
             self._bar, self._is_in_rounds = None, False
 
     def _open(self) -> None:
-        # Its text stays in saved notebooks, which widgets do not.
+        # Use the text version of tqdm, because widgets are not preserved in saved notebooks.
         from tqdm import tqdm
 
         self._bar = tqdm(total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, file=_stream())
-        # If nobody closes this, its thread and its handler end with it.
-        self._end = weakref.finalize(self, _Watch(self._bar).end)
+        # If `close` is never called, garbage collection stops the thread and removes the handler.
+        self._end = weakref.finalize(self, _BarHandler(self._bar).end)
 
     def _start(self, bar: tqdm[Any], run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
         bar.set_description_str(f"{run.solver}, {run.n_rows:,} rows", refresh=False)
         bar.set_postfix_str("", refresh=False)
-        self._course, self._first, self._is_in_rounds = _Course(run), None, True
+        self._estimator, self._first, self._is_in_rounds = _ProgressEstimator(run), None, True
 
 
 def default_progress() -> list[ProgressBar]:
-    """Return the progress bar that fits have by default, if somebody can see it."""
+    """Return a list with the default progress bar, or an empty list if bars are turned off."""
     return [ProgressBar()] if shows_progress_bars() else []
 
 
-class _Course:
-    """Estimates which share of a fit is done.
+class _ProgressEstimator:
+    """Estimates the fraction of a fit that is done.
 
-    That is how far the distance to the optimum has come down to the tolerance, on a logarithmic
-    scale. The last change of the objective stands for the distance, unless a bound is known. Steps
-    are counted if there is no tolerance.
+    Progress is how far the distance to the optimum has fallen towards the tolerance, on a log
+    scale. The distance is approximated by the last relative change in the objective, or by the gap
+    bound if that is smaller. If there is no tolerance, iterations are counted instead.
     """
 
     def __init__(self, run: RunSpec) -> None:
         self._run = run
         self._objective = math.nan
         self._first = 0.0
-        self._share = 0.0
+        self._fraction = 0.0
 
-    def follow(self, event: RoundEnded) -> float:
-        """Return the share after a round."""
+    def update(self, event: RoundEnded) -> float:
+        """Update the estimate after a round, and return the fraction that is done."""
         if self._run.tol <= 0.0:
             return min(max(event.round + 1, event.n_iter) / self._run.max_iter, 1.0)
         change = abs(event.objective - self._objective) / max(abs(event.objective), 1e-300)
         self._objective = event.objective
         distance = min(change if math.isfinite(change) else 1.0, event.gap or 1.0)
         self._first = self._first or distance
-        # A sample has an objective of its own.
+        # Ignore rounds on a subsample, whose objective is not comparable with the full one.
         if event.share == 1.0 and 0.0 < distance < self._first:
-            share = math.log(self._first / distance) / math.log(self._first / self._run.tol)
-            self._share = max(self._share, min(share, 0.99))
-        return self._share
+            fraction = math.log(self._first / distance) / math.log(self._first / self._run.tol)
+            self._fraction = max(self._fraction, min(fraction, 0.99))
+        return self._fraction
 
 
-class _Watch(logging.Handler):
-    """Keeps the time of a bar going, and shows warnings of the fit beside it.
+class _BarHandler(logging.Handler):
+    """Keeps a bar's clock ticking, and prints the fit's warnings next to the bar.
 
-    There, they do not look like errors.
+    Warnings printed this way do not look like errors.
     """
 
     def __init__(self, bar: tqdm[Any]) -> None:
@@ -161,16 +165,16 @@ class _Watch(logging.Handler):
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
         for logger in _DASK:
-            logger.addFilter(_is_news)
+            logger.addFilter(_should_log)
         threading.Thread(target=self._tick, name="dml-progress", daemon=True).start()
 
     def end(self) -> None:
-        """Let the loggers be as they were."""
+        """Stop the timer thread and restore the loggers."""
         self._is_over.set()
         for logger in _FIT_LOGGERS:
             logger.removeHandler(self)
         for logger in _DASK:
-            logger.removeFilter(_is_news)
+            logger.removeFilter(_should_log)
 
     def emit(self, record: logging.LogRecord) -> None:
         self._bar.write(record.getMessage(), file=_stream())
@@ -183,17 +187,17 @@ class _Watch(logging.Handler):
 
 
 def _redraw(bar: tqdm[Any]) -> None:
-    """Draw a bar again, if it has been there for long enough."""
-    passed_s = bar.format_dict["elapsed"]
-    if passed_s >= DELAY_S:
+    """Redraw a bar, unless its initial delay has not passed yet."""
+    elapsed_s = bar.format_dict["elapsed"]
+    if elapsed_s >= DELAY_S:
         bar.refresh()
-        bar.last_print_t = bar.start_t + passed_s  # otherwise closing it would not end the line
+        bar.last_print_t = bar.start_t + elapsed_s  # or `close` would not print a newline
 
 
-def _is_news(record: logging.LogRecord) -> bool:
-    return not any(text in record.getMessage() for text in _KNOWN)
+def _should_log(record: logging.LogRecord) -> bool:
+    return not any(text in record.getMessage() for text in _REDUNDANT_WARNINGS)
 
 
 def _stream() -> TextIO:
-    """Return where to write: a notebook shows stderr like an error."""
+    """Return the stream to draw on. Notebooks get stdout, since they show stderr as an error."""
     return sys.stdout if is_kernel() else sys.stderr

@@ -1,7 +1,7 @@
-"""Shows what a call such as `fit` is doing, from its first moment.
+"""Reports the progress of a call such as `fit` from the moment it starts.
 
-Reading, learning columns and compiling are stages, and so are the rounds of a fit. Progress bars,
-the dashboard and callbacks hear of all of them by the same events.
+A call goes through stages, such as reading data, inferring column types, compiling and running the
+training rounds. Progress bars, the dashboard and user callbacks all receive the same events.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from distributed import Client
 from dask_dml._base.runtime import Runtime
 from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.loop import FitEnded, Listener, RunSpec, StageStarted
+from dask_dml._engine.loop import Callback, FitEnded, RunSpec, StageStarted
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar, default_progress
@@ -29,67 +29,71 @@ from dask_dml._monitoring.progress_bar import ProgressBar, default_progress
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Clients that hear when their workers compile.
-_listening: WeakSet[Client] = WeakSet()
+# These clients have already subscribed to their workers' compilation messages.
+_subscribed: WeakSet[Client] = WeakSet()
 
 
 @dataclass(eq=False)
-class Call:
-    """A call of an estimator's or a transformer's method, and who listens to it."""
+class TrackedCall:
+    """A running call to an estimator or transformer method, and the callbacks that observe it."""
 
     owner: Any
     history: History
-    listeners: Sequence[Listener]  # the history is one of them
-    size: tuple[int, int, int] = (0, 0, 0)  # rows, columns and blocks, once they are known
+    callbacks: Sequence[Callback]  # includes the history
+    size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
 
-    def tell(self, event: Any, *, only_ours: bool = False) -> None:
-        """Pass an event on; events from other threads go to listeners of this package alone."""
-        for listener in self.listeners:
-            if isinstance(listener, History | ProgressBar) or not only_ours:
-                listener(event)
+    def emit(self, event: Any, *, internal_only: bool = False) -> None:
+        """Send an event to the callbacks.
+
+        ``internal_only`` skips user callbacks, and must be set for events from other threads.
+        """
+        for callback in self.callbacks:
+            if isinstance(callback, History | ProgressBar) or not internal_only:
+                callback(event)
 
     def begin(self, stage: str) -> None:
-        """Tell that a stage begins, such as "reading the rows"."""
-        self.tell(StageStarted(self.history.estimator, stage))
+        """Announce the start of a stage, such as "reading the rows"."""
+        self.emit(StageStarted(self.history.estimator, stage))
 
 
-# Dask's tasks keep the context in which they began, and would keep the rows of a callback with it.
-_call: ContextVar[ref[Call] | None] = ContextVar("call", default=None)
+# This holds a weak reference, because Dask's asyncio tasks keep the context they were started in.
+# A strong one would keep the callbacks alive, along with any data that they refer to.
+_call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 
 @contextmanager
-def followed(
-    owner: Any, runtime: Runtime | None = None, callbacks: Sequence[Listener] = ()
-) -> Iterator[Call]:
-    """Show the stages of a call; an inner call of the same owner belongs to it."""
+def track_call(
+    owner: Any, runtime: Runtime | None = None, callbacks: Sequence[Callback] = ()
+) -> Iterator[TrackedCall]:
+    """Track the stages of a call. A nested call on the same ``owner`` joins the outer one."""
     known = _call.get()
     outer = None if known is None else known()
     if outer is not None and outer.owner is owner:
         yield outer
         return
     history = History(getattr(owner, "__name__", type(owner).__name__), new_run_id())
-    call = Call(owner, history, [history, *default_progress(), *callbacks])
+    call = TrackedCall(owner, history, [history, *default_progress(), *callbacks])
     client = (runtime or Runtime()).dashboard_client()
     token = _call.set(ref(call))
     try:
-        with _hearing_of_compilation(client, call), shown_on_dashboard(client, history):
+        with _report_compilation(client, call), shown_on_dashboard(client, history):
             yield call
-            if not history.ending:  # there were no rounds
+            if not history.ending:  # no `FitEnded` was emitted, since there were no rounds
                 run = RunSpec(history.run_id, "", "", *call.size, max_iter=0, tol=0.0)
-                call.tell(FitEnded(run, DONE, math.nan), only_ours=True)
+                call.emit(FitEnded(run, DONE, math.nan), internal_only=True)
     finally:
         _call.reset(token)
-        for listener in call.listeners:
-            if isinstance(listener, ProgressBar):
-                listener.close()
+        for callback in call.callbacks:
+            if isinstance(callback, ProgressBar):
+                callback.close()
 
 
-def shown(function: Callable[P, T], stage: str) -> Callable[P, T]:
-    """Have a function show the stage that it consists of."""
+def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
+    """Wrap a function so that its progress is reported as a single stage."""
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with followed(function) as current:
+        with track_call(function) as current:
             current.begin(stage)
             return function(*args, **kwargs)
 
@@ -97,25 +101,26 @@ def shown(function: Callable[P, T], stage: str) -> Callable[P, T]:
 
 
 @contextmanager
-def _hearing_of_compilation(client: Client | None, call: Call) -> Iterator[None]:
-    """Tell once if this process or a worker compiles functions, which takes some seconds."""
+def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[None]:
+    """Report once if this process or a worker JIT-compiles functions, which takes seconds."""
     logger = logging.getLogger(COMPILING_LOGGER)
-    # A bar shows the stage. Otherwise, this process and its workers log one message together.
-    is_told = any(isinstance(listener, ProgressBar) for listener in call.listeners)
+    # A progress bar shows compilation as a stage. Without one, a single message is logged on behalf
+    # of this process and all its workers.
+    is_reported = any(isinstance(callback, ProgressBar) for callback in call.callbacks)
 
-    def tell(record: logging.LogRecord) -> bool:
-        nonlocal is_told
+    def log_filter(record: logging.LogRecord) -> bool:
+        nonlocal is_reported
         stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
-        call.tell(stage, only_ours=True)
-        is_news, is_told = not is_told, True
-        return is_news
+        call.emit(stage, internal_only=True)
+        should_log, is_reported = not is_reported, True
+        return should_log
 
-    if client is not None and client not in _listening:
-        _listening.add(client)
+    if client is not None and client not in _subscribed:
+        _subscribed.add(client)
         warn_once = functools.cache(logger.warning)  # all workers compile at the same time
         client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))
-    logger.addFilter(tell)
+    logger.addFilter(log_filter)
     try:
         yield
     finally:
-        logger.removeFilter(tell)
+        logger.removeFilter(log_filter)

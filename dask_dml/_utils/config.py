@@ -1,4 +1,4 @@
-"""Settings of a site, from the section ``dml`` of Dask's configuration."""
+"""Settings from the ``dml`` section of Dask's configuration."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ DELAY_S = 0.5
 def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
     """Read a setting such as ``dml.store-wait``.
 
-    ``default`` is the value if the setting is missing or null, and an example for the error.
-    ``parse`` converts the value, as `dask.utils.parse_bytes` does, or raises a ValueError.
+    ``default`` is used if the setting is missing or null, and also serves as the example in the
+    error message. ``parse`` converts the value or raises ValueError, as `dask.utils.parse_bytes`
+    does.
     """
     value = dask.config.get(name, None)
     try:
@@ -33,7 +34,8 @@ def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
 def shows_progress_bars() -> bool:
     """Whether progress bars appear by default.
 
-    The Dask configuration ``dml.progress`` is True, False, or "auto": in terminals and notebooks.
+    The Dask setting ``dml.progress`` is True, False or "auto". With "auto", bars appear only in
+    terminals and notebooks.
     """
     from distributed.utils import is_kernel
 

@@ -1,4 +1,4 @@
-"""Results as texts, tables and JSON, and files of predictions, written block by block."""
+"""Display results as text, tables or JSON, and write predictions to files block by block."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._data.io.file_schema import arrow
-from dask_dml._utils.paths import written_beside
+from dask_dml._utils.paths import atomic_path
 from dask_dml.errors import DataError
 
 _number = "{:.4g}".format
 
 
 class Printed:
-    """Base of results that consist of texts and tables."""
+    """Base class for results that are displayed as a sequence of paragraphs and tables."""
 
-    # Rows of a long table that are shown; None for all.
-    _most_rows: int | None = 30
+    # Maximum number of table rows to display; None displays all of them.
+    _max_rows: int | None = 30
 
     def _parts(self) -> Sequence[str | pd.DataFrame]:
-        """Return texts and tables, from top to bottom."""
+        """Return the paragraphs and tables in display order."""
         raise NotImplementedError
 
     def __repr__(self) -> str:
@@ -35,21 +35,21 @@ class Printed:
         )
 
     def _as_text(self, table: pd.DataFrame) -> str:
-        text = table[: self._most_rows].to_string(float_format=_number)
-        n_left = len(table[self._most_rows :]) if self._most_rows else 0
+        text = table[: self._max_rows].to_string(float_format=_number)
+        n_left = len(table[self._max_rows :]) if self._max_rows else 0
         return f"{text}\n... and {n_left:,} more rows" if n_left else text
 
     def _repr_html_(self) -> str:
         return "".join(
             f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
             if isinstance(part, str)
-            else part[: self._most_rows].to_html(float_format=_number)
+            else part[: self._max_rows].to_html(float_format=_number)
             for part in self._parts()
         )
 
 
 def plain_json(value: Any) -> Any:
-    """Convert a value to what JSON can hold; nan and infinity become None."""
+    """Convert a value to JSON-serialisable types; NaN and infinity become None."""
     if isinstance(value, dict):
         return {str(name): plain_json(item) for name, item in value.items()}
     if isinstance(value, np.ndarray | np.generic):
@@ -62,10 +62,11 @@ def plain_json(value: Any) -> Any:
 
 
 def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
-    """Convert the predictions of a block to a table.
+    """Convert the predictions for one block to a DataFrame.
 
-    ``block`` has columns of shape (n,) by name and, under "proba", probabilities of shape (n, K),
-    whose columns get the names in ``labels``. Under "kept" is a frame of columns that come first.
+    ``block`` maps column names to arrays of shape (n,), and has two special keys. "proba" holds
+    probabilities of shape (n, K), whose columns are named after ``labels``. "kept" holds a frame of
+    input columns, which are placed first.
     """
     columns = {name: values.array for name, values in block.get("kept", {}).items()}
     columns |= {name: np.asarray(block[name]) for name in block if name not in ("kept", "proba")}
@@ -75,14 +76,14 @@ def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
 
 
 def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
-    """Write tables one below the other to a file, and return the number of rows.
+    """Write a stream of DataFrames to a single file, and return the total number of rows.
 
-    The path ends in .csv, .parquet or .npy. An existing file is replaced once the new one is
-    complete. A NumPy file has the column "prediction", shape (n,), if there is one, otherwise all
-    columns, shape (n, K).
+    The path must end in .csv, .parquet or .npy. An existing file is replaced only once the new one
+    is complete. A NumPy file holds the column "prediction" with shape (n,) if there is one, and
+    otherwise all columns with shape (n, K).
 
-    DataError says that predictions are text and the suffix is .npy. IngestError says that the
-    suffix is .parquet and pyarrow is not installed.
+    Raises DataError if text predictions are written to .npy, and IngestError if the suffix is
+    .parquet but pyarrow is not installed.
     """
     lengths: list[int] = []
 
@@ -90,8 +91,8 @@ def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
         lengths.append(len(frame))
         return frame
 
-    with written_beside(path) as draft:
-        WRITERS[path.suffix.lower()](draft, map(count, frames))
+    with atomic_path(path) as temporary:
+        WRITERS[path.suffix.lower()](temporary, map(count, frames))
     return sum(lengths)
 
 
@@ -104,7 +105,7 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
     first = next(frames)
-    # pandas cannot parse some of the metadata that it writes for Arrow dtypes, and needs none.
+    # We omit pandas' metadata for Arrow dtypes: pandas does not need it and cannot always parse it.
     named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
     metadata = to_table(first[named], preserve_index=False).schema.metadata
     schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)

@@ -1,7 +1,7 @@
 """Lazy loading of public packages, whose names are listed in their ``__init__.pyi``.
 
-Workers import only the private modules that they need. Loading every estimator with them would
-take long, and 65 MB in each process.
+Workers import only the private modules that they need. Importing every estimator as well would be
+slow, and would add 65 MB to each process.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 import lazy_loader
 
-# Names in dask-ml that have no counterpart here, and what to use instead.
+# Names from dask-ml that have no counterpart here, mapped to the recommended alternative.
 _ALTERNATIVES = {
     "BlockwiseVotingClassifier": "RandomForestClassifier, whose trees learn from all blocks",
     "BlockwiseVotingRegressor": "RandomForestRegressor, whose trees learn from all blocks",
@@ -28,7 +28,7 @@ def attach(
     load, list_names, names = lazy_loader.attach_stub(package, filename)
 
     def load_or_advise(name: str) -> Any:
-        # `from ... import` would replace the message of an AttributeError.
+        # We avoid AttributeError because `from ... import` would replace its message.
         if name in _ALTERNATIVES:
             raise ModuleNotFoundError(f"{package} has no {name}: use {_ALTERNATIVES[name]}")
         return load(name)

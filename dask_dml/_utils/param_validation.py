@@ -1,4 +1,4 @@
-"""Constructors of estimators, and the checks of their arguments."""
+"""Generate estimator constructors, and validate their parameters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dask_dml.errors import IncompatibleError
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Types of parameters that take some numbers only, with these in words.
+# Numeric parameter types, each annotated with a description of its valid range and a predicate.
 Finite = Annotated[float, "a finite number", math.isfinite]
 Positive = Annotated[float, "a positive number", lambda value: 0.0 < value < math.inf]
 PositiveOrInf = Annotated[float, "a positive number", lambda value: value > 0.0]
@@ -35,19 +35,19 @@ NotNegative = Annotated[float, "a finite number >= 0", lambda value: 0.0 <= valu
 AtLeastOne = Annotated[float, "a finite number >= 1", lambda value: 1.0 <= value < math.inf]
 AboveOne = Annotated[float, "a finite number > 1", lambda value: 1.0 < value < math.inf]
 Zero = Annotated[float, "0, as anything else is not available here", lambda value: value == 0.0]
-Share = Annotated[float, "from 0 to 1", lambda value: 0.0 <= value <= 1.0]
-SomeShare = Annotated[float, "above 0 and at most 1", lambda value: 0.0 < value <= 1.0]
-InnerShare = Annotated[float, "between 0 and 1", lambda value: 0.0 < value < 1.0]
+Fraction = Annotated[float, "from 0 to 1", lambda value: 0.0 <= value <= 1.0]
+PositiveFraction = Annotated[float, "above 0 and at most 1", lambda value: 0.0 < value <= 1.0]
+OpenFraction = Annotated[float, "between 0 and 1", lambda value: 0.0 < value < 1.0]
 Count = Annotated[int, "an integer >= 1", lambda value: value >= 1 and value % 1 == 0]
 BinCount = Annotated[int, "an integer from 2 to 255", lambda value: value in range(2, 256)]
 
 _NO_EFFECT = "no effect"
-# Defaults of scikit-learn that nobody has to know.
-_DEFAULTS = ("deprecated", "warn")
+# scikit-learn's sentinel defaults, which are accepted but not listed in error messages.
+_SENTINEL_DEFAULTS = ("deprecated", "warn")
 
-# Arguments that dask-ml has where we have none. They are accepted if they change nothing here: with
-# every value, or with those that stand before the advice for others.
-_FORMER: dict[str, tuple[list[Any], str] | None] = {
+# Arguments that exist in dask-ml but not here. None means that any value is accepted and ignored.
+# Otherwise the pair holds the values that are harmless here, and advice for all other values.
+_DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
     "C": ([math.inf], "use alpha, such as Ridge(alpha=1 / (2 * C))"),
     "aggressiveness": ([3], "use factor"),
     "blockwise": None,
@@ -80,19 +80,22 @@ _FORMER: dict[str, tuple[list[Any], str] | None] = {
 }
 
 
-def accepts_former(function: Callable[P, T]) -> Callable[P, T]:
-    """Let a function take the arguments that it has in dask-ml; an error says what to use now."""
+def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
+    """Make a function ignore harmless dask-ml arguments, and suggest replacements for others."""
     signatures = (inspect.signature(function, follow_wrapped=follow) for follow in (True, False))
-    # A set would change its order when pickled, and Dask could not hash a subclass in a script.
-    former = sorted(_FORMER.keys() - {name for own in signatures for name in own.parameters})
+    # We use a sorted list because a set pickles in varying order, which would prevent Dask from
+    # hashing a subclass that is defined in a script.
+    legacy_names = sorted(
+        _DASK_ML_ARGUMENTS.keys() - {name for own in signatures for name in own.parameters}
+    )
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        for name in kwargs.keys() & former:
-            value, known = kwargs.pop(name), _FORMER[name]
-            if known is not None and repr(value) not in map(repr, known[0]):  # it may be an array
-                owner = function.__qualname__.removesuffix(".__init__")
-                raise IncompatibleError(f"{owner}({name}={value!r}) is not available: {known[1]}")
+        for name in kwargs.keys() & legacy_names:
+            value, known = kwargs.pop(name), _DASK_ML_ARGUMENTS[name]
+            if known is not None and repr(value) not in map(repr, known[0]):  # It may be an array.
+                caller = function.__qualname__.removesuffix(".__init__")
+                raise IncompatibleError(f"{caller}({name}={value!r}) is not available: {known[1]}")
         return function(*args, **kwargs)
 
     return call
@@ -100,41 +103,57 @@ def accepts_former(function: Callable[P, T]) -> Callable[P, T]:
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(field,))
 def with_parameters(cls: type[T]) -> type[T]:
-    """Give a class a constructor with a parameter for each annotated attribute.
+    """Generate a constructor with one parameter for each annotated class attribute.
 
-    The constructor also has the parameters of the bases that were decorated, and stores every
-    argument untouched, as scikit-learn asks for. Parameters are keyword-only unless they are
-    declared by ``field(default=..., kw_only=False)``. The docstring gets the parameters and
-    attributes that only bases document. Arguments of dask-ml are accepted; see `accepts_former`.
+    The constructor also takes the parameters of decorated base classes, and stores every argument
+    unchanged, as scikit-learn requires. Parameters are keyword-only unless they are declared with
+    ``field(default=..., kw_only=False)``. The class docstring inherits any parameters and
+    attributes that are documented only in base classes. Arguments that exist only in dask-ml are
+    accepted if they would have no effect here.
+
+    Examples
+    --------
+    >>> from dask_dml.core import with_parameters
+    >>> @with_parameters
+    ... class Model:
+    ...     '''A model with two hyperparameters.'''
+    ...
+    ...     alpha: float = 1.0
+    ...     max_iter: int = 100
+    >>> model = Model(alpha=0.5)
+    >>> model.alpha, model.max_iter
+    (0.5, 100)
     """
-    made = dataclass(eq=False, repr=False, kw_only=True)(cls)
-    made.__init__ = accepts_former(made.__init__)  # type: ignore[method-assign]
-    made.__doc__ = _complete_doc(made)
-    return made
+    decorated = dataclass(eq=False, repr=False, kw_only=True)(cls)
+    decorated.__init__ = accepts_dask_ml_arguments(decorated.__init__)  # type: ignore[method-assign]
+    decorated.__doc__ = _complete_doc(decorated)
+    return decorated
 
 
 def _complete_doc(cls: type) -> str:
-    """Return a class's docstring with the entries of its bases, unless it has its own."""
+    """Return a class's docstring, adding any entries that only its base classes document."""
     sections, parameters = _split_doc(cls), {each.name for each in fields(cls)}
     complete = {"": sections.pop("")}
     for title in ("Parameters", "Attributes"):
-        found: dict[str, str] = {}
+        entries: dict[str, str] = {}
         for entry in (each for base in cls.__mro__ for each in _entries(base, title)):
             names = re.split(r" :|\n", entry)[0].split(", ")
             is_known = title == "Attributes" or parameters.issuperset(names)
-            if is_known and found.keys().isdisjoint(names):
-                found |= dict.fromkeys(names, entry)
-        idle = sorted(names_without_effect(cls) - found.keys()) if title == "Parameters" else []
-        if idle:
-            found[""] = f"{', '.join(idle)}\n    As in scikit-learn; without effect here."
-        if found:
-            complete[title] = "\n".join(dict.fromkeys(found.values()))
+            if is_known and entries.keys().isdisjoint(names):
+                entries |= dict.fromkeys(names, entry)
+        ignored = (
+            sorted(names_without_effect(cls) - entries.keys()) if title == "Parameters" else []
+        )
+        if ignored:
+            entries[""] = f"{', '.join(ignored)}\n    As in scikit-learn; without effect here."
+        if entries:
+            complete[title] = "\n".join(dict.fromkeys(entries.values()))
     complete = {**complete, **{k: v for k, v in sections.items() if k not in complete}}
     return "\n\n".join(f"{k}\n{'-' * len(k)}\n{v}" if k else v for k, v in complete.items())
 
 
 def _split_doc(cls: type) -> dict[str, str]:
-    """Return the sections of a class's own docstring by title; the first one has none."""
+    """Split a class's own docstring into sections by title; the summary has the title ""."""
     doc = inspect.cleandoc(vars(cls).get("__doc__") or "")
     first, *others = re.split(r"\n\n(?=\w+\n---)", doc)
     return {"": first} | {title: text for title, _, text in (o.split("\n", 2) for o in others)}
@@ -146,7 +165,7 @@ def _entries(cls: type, title: str) -> list[str]:
 
 
 def no_effect(default: Any) -> Any:
-    """Declare a parameter that scikit-learn has and that changes nothing here."""
+    """Declare a parameter that exists for compatibility with scikit-learn but has no effect."""
     return field(default=default, metadata={_NO_EFFECT: True})
 
 
@@ -158,9 +177,10 @@ def names_without_effect(estimator: Any) -> frozenset[str]:
 
 
 def check_parameters(estimator: Any) -> None:
-    """Refuse arguments that do not have the type of their parameter.
+    """Validate an estimator's parameters against their type annotations.
 
-    Types are known by their names: `bool`, `Literal` and those above, perhaps with None.
+    Annotations are matched by name. `bool`, `Literal` and the numeric types defined in this module
+    are checked, each optionally with ``| None``.
     """
     for parameter in fields(estimator):
         name, value = parameter.name, getattr(estimator, parameter.name)
@@ -171,27 +191,27 @@ def check_parameters(estimator: Any) -> None:
             choices = ast.literal_eval(kind.removeprefix("Literal"))
             check_choice(estimator, name, *choices, *([None] if has_none else []))
         elif get_origin(globals().get(kind)) is Annotated and not (has_none and value is None):
-            _, words, is_valid = get_args(globals()[kind])
+            _, expected, is_valid = get_args(globals()[kind])
             if not (isinstance(value, Real) and is_valid(value)):
-                raise wrong_argument(estimator, name, words)
+                raise wrong_argument(estimator, name, expected)
 
 
 def wrong_argument(
-    estimator: Any, name: str, words: str, kind: type[Exception] = ValueError
+    estimator: Any, name: str, expected: str, kind: type[Exception] = ValueError
 ) -> Exception:
-    """Return the error that says in words what an argument must be."""
+    """Return an exception stating that the parameter ``name`` must be ``expected``."""
     given = f"{type(estimator).__name__}({name}=...)"
-    return kind(f"{given} must be {words}, got {getattr(estimator, name)!r}")
+    return kind(f"{given} must be {expected}, got {getattr(estimator, name)!r}")
 
 
 def check_choice(estimator: Any, name: str, *choices: Any) -> None:
-    """Refuse an argument that is none of these texts and constants."""
+    """Raise IncompatibleError unless the parameter ``name`` is one of ``choices``."""
     value = getattr(estimator, name)
     if isinstance(value, str | bool | np.bool_ | None) and value in choices:
         return
     argument = f"{type(estimator).__name__}({name}="
-    *others, last = [repr(choice) for choice in choices if choice not in _DEFAULTS]
-    if not others:  # scikit-learn has more kinds of this model
+    *others, last = [repr(choice) for choice in choices if choice not in _SENTINEL_DEFAULTS]
+    if not others:  # Only scikit-learn implements the other variants of this model.
         raise IncompatibleError(
             f"{argument}{value!r}) is not available here: use {name}={last}, or scikit-learn"
         )

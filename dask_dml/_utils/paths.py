@@ -1,4 +1,4 @@
-"""Writing of files that are either complete or absent, and names of files and stores to show."""
+"""Write files atomically, and redact secrets from paths and URLs before displaying them."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ from typing import Any
 
 from dask_dml.errors import IncompatibleError
 
-# Users, with their passwords or tokens. Azure has the name of a container in this place.
+# This matches the user name and password or token in a URL. Azure URLs are excluded because they
+# have the container name in that position.
 _USER = re.compile(r"\b((?!abfs|wasb)[\w+.-]+://)(?:[^/\s]+|[^/@:\s]*:(?!\d+/)[^@\s]+)@")
 _QUERY = re.compile(r"(://[^\s?'\"]*\?|\S\?(?=[^\s?]*=)|\S#(?=[\w.-]+=))[^\s'\"<>()]+")
 
 
-def without_secrets(place: Any) -> str:
-    """Show a path, a URL, a store or a text that names some, without passwords and signatures."""
-    return _QUERY.sub(r"\1...", _USER.sub(r"\1...@", str(place)))
+def without_secrets(location: Any) -> str:
+    """Return a path, URL, store or message as text, with passwords and signatures redacted."""
+    return _QUERY.sub(r"\1...", _USER.sub(r"\1...@", str(location)))
 
 
 def refuse_url(path: Any, argument: str) -> None:
-    """Raise IncompatibleError if a file of this machine is given as a URL."""
+    """Raise IncompatibleError if a URL is given where a local path is required."""
     if re.match(r"[\w+.-]+://", str(path)):
         raise IncompatibleError(
             f"{argument} must be a file on this machine, found the URL {without_secrets(path)}: "
@@ -32,16 +33,16 @@ def refuse_url(path: Any, argument: str) -> None:
 
 
 @contextmanager
-def written_beside(path: str | PathLike[str]) -> Iterator[Path]:
-    """Yield a temporary path, and move the file to ``path`` unless the block raises.
+def atomic_path(path: str | PathLike[str]) -> Iterator[Path]:
+    """Yield a temporary path, and move that file to ``path`` if no exception is raised.
 
-    The temporary path has the same suffix, since libraries choose the format by it.
+    The temporary path keeps the suffix, because libraries use it to choose the file format.
     """
     refuse_url(path, "path")
     target = Path(path).resolve()
-    draft = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
+    temporary = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
     try:
-        yield draft
-        draft.replace(target)
+        yield temporary
+        temporary.replace(target)
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""The cores and the memory that this process may use, with the limits of its container."""
+"""The cores and memory available to this process, taking container limits into account."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ def n_cores() -> int:
 
 
 def memory_bytes(root: Path = Path("/")) -> int:
-    """Return the memory that this process may use at most.
+    """Return the maximum amount of memory that this process may use.
 
-    - ``root``: folder with ``proc`` and ``sys``.
+    ``root`` is the folder that contains ``proc`` and ``sys``.
     """
     return min([_dask_limit_bytes(), *(limit for limit, _ in _memory_groups(root))])
 
 
 def free_memory_bytes(root: Path = Path("/")) -> int:
-    """Return the memory that this process can still take; see `memory_bytes`."""
+    """Return how much more memory this process can allocate; see `memory_bytes`."""
     free = int(psutil.virtual_memory().available)
     own = _dask_limit_bytes() - int(psutil.Process().memory_info().rss)
     left = (limit - used for limit, used in _memory_groups(root))
@@ -32,25 +32,25 @@ def free_memory_bytes(root: Path = Path("/")) -> int:
 
 
 def _dask_limit_bytes() -> int:
-    """Return the limit that Dask found: of the machine, a container or ``ulimit -m``."""
-    import distributed.system  # late, as it starts much
+    """Return the memory limit that Dask detected from the machine, container or ``ulimit -m``."""
+    import distributed.system  # Deferred, because importing distributed is expensive.
 
     return int(distributed.system.MEMORY_LIMIT)
 
 
 def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
-    """Yield the limits of the control groups (version 2) of this process, and what these use."""
+    """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
     top, own = root / "sys/fs/cgroup", "/"
-    with suppress(OSError):  # no Linux
+    with suppress(OSError):  # This file exists only on Linux.
         own = (root / "proc/self/cgroup").read_text(encoding="utf-8").rpartition("::")[2].strip()
     folder = top / own.lstrip("/")
-    # The limits of all parent groups apply too. In a container the top is its own group.
+    # The limits of all ancestor cgroups apply too. In a container, the root is its own cgroup.
     for group in (folder, *folder.parents):
-        with suppress(OSError, ValueError):  # no such file, or "max"
+        with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
             limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))
             used_bytes = int((group / "memory.current").read_text(encoding="ascii"))
             lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
-            # The system frees the file cache when memory is needed.
+            # The kernel reclaims inactive page cache on demand, so it does not count as used.
             cached_bytes = int(dict(line.split(maxsplit=1) for line in lines)["inactive_file"])
             yield limit_bytes, used_bytes - cached_bytes
         if group == top:

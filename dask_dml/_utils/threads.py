@@ -1,8 +1,8 @@
-"""The cores that the client and the workers on this machine use during short rounds.
+"""CPU affinity and busy-waiting for the client and its local workers during short rounds.
 
-A virtual machine gives up a core that sleeps, and gets it back late and with cold caches: that
-costs boosted trees up to a quarter of their time. So, as in OpenMP, the thread that answers keeps
-to cores of its own, and stays awake for a moment after each answer. Only Linux allows this.
+A virtual machine gives up an idle core, and gets it back late and with cold caches, which costs
+boosted trees up to a quarter of their run time. So, as in OpenMP, the thread that serves RPCs is
+pinned to its own cores and spins briefly after each reply. This is only possible on Linux.
 """
 
 from __future__ import annotations
@@ -20,68 +20,69 @@ from typing import Any
 
 from dask_dml._utils.resources import n_cores
 
-# Seconds within which the next call usually comes, if rounds are short.
-_AWAKE_S = 0.015
-# For `sched_getcpu`, which `os` lacks, and for a `sched_yield` that releases the GIL.
+# Number of seconds to spin. If rounds are short, the next RPC usually arrives within this time.
+_SPIN_S = 0.015
+# We need libc for `sched_getcpu`, which `os` lacks, and for a `sched_yield` that releases the GIL.
 _libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
-def take_share(number: int, n_workers: int) -> None:
-    """Keep this thread to the share of worker ``number``, if each worker can have a core.
+def pin_to_cores(number: int, n_workers: int) -> None:
+    """Pin this thread to the cores of worker ``number``, if every worker can have its own core.
 
-    Threads that it starts inherit the share and the policy, so it must start none.
+    Child threads would inherit the affinity and scheduling policy, so this thread must not start
+    any.
     """
     if sys.platform != "linux":
         return
-    with suppress(OSError):  # a sandbox may refuse it
-        # Otherwise the first worker preempts the client before that has called the others.
+    with suppress(OSError):  # A sandbox may forbid this.
+        # Without SCHED_BATCH, the first worker preempts the client before it has called the others.
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         cores = sorted(os.sched_getaffinity(os.getpid()))
-        # There is no share under a CPU quota, which staying awake would use up.
-        has_share = n_workers <= len(cores) <= n_cores()
-        os.sched_setaffinity(0, cores[number::n_workers] if has_share else cores)
+        # We do not pin under a CPU quota, because spinning would use up the quota.
+        can_pin = n_workers <= len(cores) <= n_cores()
+        os.sched_setaffinity(0, cores[number::n_workers] if can_pin else cores)
 
 
-def stay_awake(connection: socket.socket) -> None:
-    """Look for the next message without sleeping, for a moment, if this thread has a share."""
+def spin_wait(connection: socket.socket) -> None:
+    """Briefly busy-wait for the next message, if this thread is pinned to its own cores."""
     if sys.platform != "linux":
         return
-    deadline_s = time.monotonic() + _AWAKE_S
-    with suppress(OSError):  # the next read reports a broken connection
-        has_share = os.sched_getaffinity(0) < os.sched_getaffinity(os.getpid())
-        while has_share and time.monotonic() < deadline_s:
+    deadline_s = time.monotonic() + _SPIN_S
+    with suppress(OSError):  # The next read will report a broken connection.
+        is_pinned = os.sched_getaffinity(0) < os.sched_getaffinity(os.getpid())
+        while is_pinned and time.monotonic() < deadline_s:
             with suppress(BlockingIOError):
                 connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
                 return
-            _libc.sched_yield()  # other threads have precedence
+            _libc.sched_yield()  # Other threads take precedence.
 
 
 class HelperThreads:
-    """Threads that help the client to compute between two calls. Call `close` at the end.
+    """A thread pool for the client's own computations between two RPCs. Call `close` when done.
 
-    Workers that stay awake make their cores look busy, so Linux would wake a helper on the caller's
-    core. Helpers are kept off that core.
+    Spinning workers make their cores look busy, so Linux would schedule a helper on the caller's
+    core. We therefore exclude that core from the helpers' affinity.
     """
 
     def __init__(self) -> None:
-        self._most_helpers = n_cores() - 1
-        self._avoided: dict[int, int | None] = {}  # core that each helper avoids, by its native ID
+        self._max_helpers = n_cores() - 1
+        self._avoided: dict[int, int | None] = {}  # excluded core, by native thread ID
         self._pool = ThreadPoolExecutor(
-            max(self._most_helpers, 1),
+            max(self._max_helpers, 1),
             thread_name_prefix="dml-helper",
             initializer=lambda: self._avoided.setdefault(threading.get_native_id(), None),
         )
 
     def run(self, function: Callable[[int], None], numbers: Sequence[int]) -> None:
-        """Call a function with each number, in this thread or in a helper."""
-        remaining = iter(numbers)  # the GIL lets only one thread have each number
+        """Call ``function`` once for each number, on this thread or on a helper."""
+        remaining = iter(numbers)  # The GIL ensures that each number goes to only one thread.
 
         def work() -> None:
             for number in remaining:
                 function(number)
 
-        n_helpers = min(len(numbers) - 1, self._most_helpers)
+        n_helpers = min(len(numbers) - 1, self._max_helpers)
         if n_helpers > 0:
             self._keep_off_this_core()
         started = [self._pool.submit(work) for _ in range(n_helpers)]
@@ -91,7 +92,7 @@ class HelperThreads:
                 future.result()
 
     def close(self) -> None:
-        """End the threads."""
+        """Shut down the helper threads."""
         self._pool.shutdown()
 
     def _keep_off_this_core(self) -> None:
@@ -101,5 +102,5 @@ class HelperThreads:
         for thread_id, avoided in list(self._avoided.items()):
             if avoided != core:
                 self._avoided[thread_id] = core
-                with suppress(OSError):  # a sandbox may refuse it
+                with suppress(OSError):  # A sandbox may forbid this.
                     os.sched_setaffinity(thread_id, os.sched_getaffinity(0) - {core})

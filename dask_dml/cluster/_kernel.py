@@ -1,4 +1,7 @@
-"""Compiled assignment of rows to their nearest centres; `_matrix.kernels` has the rules."""
+"""Numba kernels that assign samples to their nearest centres.
+
+They follow the conventions described in `_matrix.kernels`.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled, read_only
+from dask_dml._matrix.kernels.jit import compiled, read_only, writable
 from dask_dml._matrix.kernels.products import add_tile
-from dask_dml._matrix.kernels.simd import LANES, first_of, load, spread, total
+from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, total
 from dask_dml._matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
 
@@ -25,28 +28,38 @@ def assign_rows(
     labels: NDArray[np.int32],
     distance2: Array,
 ) -> tuple[Array, Array]:
-    """Write the number of each row's nearest centre, the first of several, and the distance to it.
+    """Write each sample's nearest centre to ``labels`` and the squared distance to ``distance2``.
 
-    ``pieces`` together hold the rows (n, p), and are overwritten. ``centers`` has shape (k, p),
-    ``origin`` (p,), and the other arrays (n,). Distances are squared. Returns the weights (k,) of
-    the clusters, and the weighted sums (k, p) of their rows relative to the origin.
+    Ties go to the centre with the lowest index. ``pieces`` yields consecutive parts of the samples
+    (n, p), which are overwritten. ``centers`` has shape (k, p), ``origin`` has shape (p,), and the
+    other arrays have shape (n,). Returns the total weight of each cluster, shape (k,), and the
+    weighted sum of its samples relative to the origin, shape (k, p).
     """
     centers = centers - origin
     k, p = centers.shape
     n_panels, start = -(-k // LANES), 0
     padded = np.zeros((n_panels * LANES, p))
     padded[:k] = centers
-    # Half of the squared distance is a constant of the row, plus a half square, less a product.
+    # In |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, the first term is the same for all
+    # centres, so only the other two are needed to find the nearest one.
     panels = np.ascontiguousarray(-padded.reshape(n_panels, LANES, p).transpose(0, 2, 1))
     half_squares = np.full(n_panels * LANES, np.inf)
     half_squares[:k] = 0.5 * (centers * centers).sum(axis=1)
-    of_centers = panels, half_squares, np.append(centers.ravel(), np.zeros(LANES))
+    center_arrays = panels, half_squares, np.append(centers.ravel(), np.zeros(LANES))
     sums = np.zeros(k), np.zeros((k, p))
     for rows in pieces:
-        own = slice(start, start + len(rows))
-        part = np.empty(0) if weight is None else weight[own]
-        _kernel()(rows, part, origin, *of_centers, *sums, labels[own], distance2[own])
-        start = own.stop
+        row_slice = slice(start, start + len(rows))
+        piece_weight = np.empty(0) if weight is None else weight[row_slice]
+        _kernel()(
+            rows,
+            piece_weight,
+            origin,
+            *center_arrays,
+            *sums,
+            labels[row_slice],
+            distance2[row_slice],
+        )
+        start = row_slice.stop
     return sums
 
 
@@ -75,7 +88,7 @@ def _assign(
     n_rows, p = rows.shape
     n_panels, size = len(panels), p * LANES
     scores = np.empty((LANES, n_panels * LANES))
-    edge = np.zeros((LANES, p))
+    tail = np.zeros((LANES, p))
     last = np.zeros(p + LANES)
     for start in range(0, n_rows, LANES):
         n = min(LANES, n_rows - start)
@@ -85,34 +98,34 @@ def _assign(
             for j in range(p):
                 rows[i, j] -= origin[j]
         if n < LANES:
-            edge[:n] = rows[start:]
+            tail[:n] = rows[start:]
         for g in range(n_panels):
             if n == LANES:
                 add_tile(rows, start * p, p, 1, panels, g * size, p, scores, g * LANES, n_panels)
             else:
-                add_tile(edge, 0, p, 1, panels, g * size, p, scores, g * LANES, n_panels)
+                add_tile(tail, 0, p, 1, panels, g * size, p, scores, g * LANES, n_panels)
         for r in range(n):
             i = start + r
-            nearest, least = 0, scores[r, 0]
+            nearest, best_score = 0, scores[r, 0]
             for c in range(1, len(weights)):
-                if scores[r, c] < least:
-                    nearest, least = c, scores[r, c]
+                if scores[r, c] < best_score:
+                    nearest, best_score = c, scores[r, c]
             labels[i] = nearest
             w = weight[i] if len(weight) > 0 else 1.0
-            # The distance is computed anew, as the scores lose digits where it is short. Eight
-            # numbers are read at a time, which would go beyond the last rows.
+            # The distance is recomputed directly, because the scores suffer from cancellation when
+            # it is small. The last rows are copied first, so that loads of eight stay in bounds.
             at = i * p
-            near = spread(0.0)
+            sum_squares = splat(0.0)
             if at + p + LANES > rows.size:
                 last[:p] = rows[i]
                 for j in range(0, p, LANES):
-                    away = load(last, j) - load(centers, nearest * p + j)
-                    near += first_of(away * away, spread(0.0), p - j)
+                    difference = load(last, j) - load(centers, nearest * p + j)
+                    sum_squares += blend(difference * difference, splat(0.0), p - j)
             else:
                 for j in range(0, p, LANES):
-                    away = load(rows, at + j) - load(centers, nearest * p + j)
-                    near += first_of(away * away, spread(0.0), p - j)
-            distance2[i] = total(near)
+                    difference = load(rows, at + j) - load(centers, nearest * p + j)
+                    sum_squares += blend(difference * difference, splat(0.0), p - j)
+            distance2[i] = total(sum_squares)
             weights[nearest] += w
             for j in range(p):
                 sums[nearest, j] += w * rows[i, j]
@@ -126,8 +139,8 @@ def assign_sparse_rows(
     labels: NDArray[np.int32],
     distance2: Array,
 ) -> tuple[Array, Array]:
-    """Do the same as `assign_rows` for canonical CSR rows, using only their stored values."""
-    # Features with implicit zeros need no shift: their offset is small relative to their spread.
+    """Like `assign_rows`, but for a canonical CSR matrix, of which only stored values are read."""
+    # Features with implicit zeros need no shift, as their mean is small relative to their spread.
     _, unshifted = split_center(implicit_rows(X), origin)
     shift = origin - unshifted
     by_feature = np.subtract(centers.T, shift[:, None], order="C")
@@ -135,15 +148,15 @@ def assign_sparse_rows(
     rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
     kernel(*rows, shift, by_feature, weights, sums, labels, distance2)
-    for mass, own in zip(weights, sums, strict=True):
-        own -= mass * unshifted
+    for cluster_weight, cluster_sum in zip(weights, sums, strict=True):
+        cluster_sum -= cluster_weight * unshifted
     return weights, sums
 
 
 @functools.cache
 def _sparse_kernel(value: Any, index: Any) -> Any:
     rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1)
-    results = changed(1), changed(2), changed(1, types.int32), changed(1)
+    results = writable(1), writable(2), writable(1, types.int32), writable(1)
     return compiled(_assign_sparse, types.void(*rows, read_only(1), read_only(2), *results))
 
 
@@ -178,12 +191,12 @@ def _assign_sparse(
                 nearest = c
         w = weight[i] if len(weight) > 0 else 1.0
         # Sum in the same order as `squares`, so that a row equal to its centre has distance 0.
-        near, covered = 0.0, 0.0
+        sum_squares, covered = 0.0, 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]
             x, center = data[at] - shift[j], centers[j, nearest]
-            near += (x - center) * (x - center)
+            sum_squares += (x - center) * (x - center)
             covered += center * center
             sums[nearest, j] += w * x
-        labels[i], distance2[i] = nearest, near + max(squares[nearest] - covered, 0.0)
+        labels[i], distance2[i] = nearest, sum_squares + max(squares[nearest] - covered, 0.0)
         weights[nearest] += w

@@ -20,12 +20,12 @@ from dask_dml._base.estimator import Estimator, RunParameters, ask, train
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.dask_collections import as_predictions, check_finite
 from dask_dml._data.inputs import open_rows
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import MIN_GROUP_ROWS
-from dask_dml._engine.solver import InTurn, Solver
+from dask_dml._engine.solver import SequentialSolver, Solver
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
 from dask_dml._utils.typing import Array
-from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, measure_distances2
+from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, compute_squared_distances
 from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -34,43 +34,45 @@ from dask_dml.errors import DataError, IncompatibleError
 class KMeans(
     RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransformer, ClusterMixin, Estimator
 ):
-    """Groups rows around centres, so that their squared distances to the nearest one are small.
+    """K-means clustering: finds centres that minimise the squared distances to the samples.
 
-    Rows are read once in each round, and never brought together. Labels and distances of lazy rows
-    are lazy. Sparse rows stay sparse.
+    Each iteration makes one pass over the data, which is never gathered in one place. Labels and
+    distances are lazy if the input is lazy, and sparse input is never densified.
 
-    On parties' data no rows are sampled. Initial centres come from repeatedly splitting clusters,
-    and a block withholds its sums for any cluster that has fewer than three of its rows.
+    No samples are drawn from federated data. Instead, the initial centres come from repeatedly
+    splitting clusters, and a block withholds its sums for any cluster that contains fewer than
+    three of its samples.
 
     Parameters
     ----------
     n_clusters : int
     init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
-        Initialisation method. The first two both mean k-means||, the scalable form of k-means++,
-        which clusters a sample enriched with distant rows. "random" picks rows from a sample. A
-        callable is called as ``init(sample, n_clusters, random_state)`` and returns the centres.
+        Initialisation method. The first two both select k-means||, the scalable variant of
+        k-means++, which clusters a random subsample enriched with distant points. "random" picks
+        the centres at random from a subsample. A callable is called as
+        ``init(sample, n_clusters, random_state)`` and must return the centres.
     n_init : int or "auto"
-        Number of starts on that sample, the best of which goes on with all rows. "auto" is 1 for
-        "k-means++", as in scikit-learn, and otherwise 10.
+        Number of runs on the subsample. The best one is then refined on the full data. "auto" means
+        1 for "k-means++", as in scikit-learn, and 10 otherwise.
     max_iter : int
-        Most rounds in which centres move.
+        Maximum number of iterations.
     tol : float
-        Centres have converged if their squared moves add up to this times the mean variance of the
-        columns, or less.
+        Relative tolerance. The fit has converged when the total squared shift of the centres is at
+        most ``tol`` times the mean variance of the features.
     random_state : int, RandomState or None
-        Seed of the draws; None is 0.
+        Seed for the initialisation. None is the same as 0, so fits are deterministic by default.
     algorithm : {"lloyd", "elkan", "full", "auto"}
         Accepted for compatibility with scikit-learn and dask-ml. Lloyd's algorithm is always used.
 
     Attributes
     ----------
     cluster_centers_ : ndarray of shape (n_clusters, p)
-        float32 for float32 input. Sums are always computed in float64.
+        The centres. They are float32 for float32 input, although sums always use float64.
     labels_ : ndarray, dask Series or dask array of shape (n,)
-        Cluster of each row, as `predict` returns it; not kept in a saved model. Lazy labels are
-        not pickled either, since they refer to the training data.
+        Cluster index of each training sample, as returned by `predict`. Labels are not stored in a
+        saved model. Lazy labels are not pickled either, since they refer to the training data.
     inertia_ : float
-        Weighted sum of the squared distances of the rows to their nearest centres.
+        Weighted sum of the squared distances from the samples to their nearest centres.
 
     References
     ----------
@@ -98,14 +100,14 @@ class KMeans(
     _fitted_numbers = ("inertia", "n_iter", "n_passes")
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Find the centres.
+        """Compute the cluster centres.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Rows of shape (n, p).
+            Training data of shape (n, p).
         y : None
-            Ignored, for scikit-learn's pipelines.
+            Not used; present for compatibility with scikit-learn pipelines.
         sample_weight : array-like, dask array or Series of shape (n,), optional
 
         Returns
@@ -115,7 +117,7 @@ class KMeans(
         Raises
         ------
         DataError
-            If there are fewer rows than clusters, or values that are missing or infinite.
+            If there are fewer samples than clusters, or if X has missing or infinite values.
         """
         rows = open_rows(X)
         state = train(self, partial(self._make_solver, rows.is_pinned), rows.X, None, sample_weight)
@@ -134,21 +136,21 @@ class KMeans(
         return self
 
     def predict(self, X: Any) -> Any:
-        """Return the number of the nearest centre for each row (n,); lazy for lazy rows."""
+        """Return the index of each sample's nearest centre, shape (n,); lazy if X is lazy."""
         check_is_fitted(self)
-        find = partial(_find_labels, centers=self.cluster_centers_, names=self._column_names())
-        return as_predictions(self._map_rows(find, X, np.int32))
+        assign = partial(_predict_labels, centers=self.cluster_centers_, names=self._column_names())
+        return as_predictions(self._map_rows(assign, X, np.int32))
 
     def transform(self, X: Any) -> Any:
-        """Return the distance of each row to each centre (n, n_clusters); lazy for lazy rows."""
+        """Return the distances to all centres, shape (n, n_clusters); lazy if X is lazy."""
         check_is_fitted(self)
         centers, names = self.cluster_centers_, self._column_names()
         dtype = np.result_type(open_rows(X).dtype, centers.dtype)
-        measure = partial(_measure_distances, centers=centers, names=names, dtype=dtype)
+        measure = partial(_compute_distances, centers=centers, names=names, dtype=dtype)
         return self._map_rows(measure, X, dtype, len(centers))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
-        """Return the inertia of some rows, times -1."""
+        """Return the negative inertia of X, so that higher is better."""
         check_is_fitted(self)
         return -float(ask(self, Inertia(self.cluster_centers_), X, None, sample_weight))
 
@@ -188,13 +190,13 @@ class KMeans(
                 stacklevel=4,
             )
 
-    def _make_solver(self, is_pinned: bool, survey: Survey) -> Solver[Any]:
-        if survey.n_rows < self.n_clusters:
+    def _make_solver(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
+        if summary.n_rows < self.n_clusters:
             raise DataError(
-                f"n_samples={survey.n_rows} should be >= n_clusters={self.n_clusters}: give "
+                f"n_samples={summary.n_rows} should be >= n_clusters={self.n_clusters}: give "
                 "KMeans more rows, or ask for fewer clusters"
             )
-        least_move2 = self.tol * float(survey.variance.mean())
+        center_shift_tol = self.tol * float(summary.variance.mean())
         lloyd = PartyLloyd if is_pinned else Lloyd
         if self._has_centers:
             if self.n_init not in ("auto", self._n_init):
@@ -204,8 +206,8 @@ class KMeans(
                     RuntimeWarning,
                     stacklevel=4,
                 )
-            centers = check_centers(self.init, self.n_clusters, len(survey.mean))
-            return lloyd(centers, self.max_iter, least_move2)
+            centers = check_centers(self.init, self.n_clusters, len(summary.mean))
+            return lloyd(centers, self.max_iter, center_shift_tol)
         if is_pinned and callable(self.init):
             raise IncompatibleError(
                 "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
@@ -213,17 +215,19 @@ class KMeans(
             )
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
         starts = Starts(self.init, self.n_clusters, self._n_init, self.max_iter, seed)
-        seeding = Splitting(starts, survey) if is_pinned else Seeding(starts, survey)
-        return InTurn(seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, least_move2))
+        seeding = Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
+        return SequentialSolver(
+            seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, center_shift_tol)
+        )
 
 
-def _find_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
+def _predict_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
     nearest = Nearest(X, centers)
     check_finite(nearest.distance2[:, None], X, names)
     return nearest.labels
 
 
-def _measure_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:
-    distance2 = measure_distances2(X, centers)
+def _compute_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:
+    distance2 = compute_squared_distances(X, centers)
     check_finite(distance2, X, names)
     return np.asarray(np.sqrt(distance2), dtype)

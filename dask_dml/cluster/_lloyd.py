@@ -1,8 +1,8 @@
-"""The method of k-means: queries, and Lloyd's iterations.
+"""Lloyd's algorithm for k-means, and the queries that it runs on the blocks.
 
-Lloyd's method assigns rows to their nearest centres, and moves centres to the means of their rows.
-Products and sums are taken relative to an origin among the centres, so that features far from zero,
-such as timestamps, lose no precision.
+Each iteration assigns every sample to its nearest centre, and then moves every centre to the mean
+of its samples. Products and sums are computed relative to an origin near the centres, so features
+with a large offset, such as timestamps, lose no precision.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ def choose_origin(centers: Array) -> Array:
 
 
 def dense(rows: Any) -> Array:
-    """Return a few rows as a float64 array."""
+    """Convert a small dense or sparse matrix to a dense float64 array."""
     return np.asarray(rows if isinstance(rows, np.ndarray) else rows.toarray(), np.float64)
 
 
 def stack_mixed_rows(parts: Sequence[Any]) -> Any:
-    """Stack rows; the result is sparse if any of them are."""
+    """Stack matrices vertically. The result is sparse if any of them is sparse."""
     is_dense = all(isinstance(part, np.ndarray) for part in parts)
     return stack_rows(parts if is_dense else [*map(as_csr, parts)])
 
@@ -49,14 +49,14 @@ def _dense_or_csr(X: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSums(SumRecord):
-    """Sums over the rows of each cluster."""
+    """Per-cluster sums over the assigned samples, from which the new centres are computed."""
 
     weight: Array  # shape (k,)
-    sums: Array  # weighted sums of the rows minus an origin, shape (k, p)
+    sums: Array  # weighted sums of the samples relative to an origin, shape (k, p)
     inertia: float  # weighted sum of the squared distances to the centres
 
     def means(self, centers: Array, origin: Array) -> Array:
-        """Return the mean of each cluster, or its centre if it has no rows."""
+        """Return the mean of each cluster. An empty cluster keeps its current centre."""
         is_empty = self.weight == 0.0
         means = self.sums / np.where(is_empty, 1.0, self.weight)[:, None]
         means += origin
@@ -65,10 +65,10 @@ class ClusterSums(SumRecord):
 
 
 class Nearest:
-    """Nearest centre of each row of a matrix (n, p), the first one of several.
+    """Assigns each sample of X (n, p) to its nearest centre; ties go to the lowest index.
 
-    ``labels`` has their numbers and ``distance2`` the squared distances, both of shape (n,).
-    ``sums`` are relative to the ``origin``, by default that of `choose_origin`.
+    ``labels`` holds the index of the centre and ``distance2`` the squared distance to it, both of
+    shape (n,). ``sums`` is relative to ``origin``, which defaults to the result of `choose_origin`.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class Nearest:
 
         X, (n_rows, n_columns) = _dense_or_csr(X), X.shape
         centers = np.asarray(centers, np.float64)
-        origin = choose_origin(centers) if origin is None else origin.copy()  # a copy is aligned
+        # We copy the origin because the kernel requires an aligned array.
+        origin = choose_origin(centers) if origin is None else origin.copy()
         self.labels, self.distance2 = np.empty(n_rows, np.int32), np.empty(n_rows)
         arguments = weight, centers, origin, self.labels, self.distance2
         if isinstance(X, np.ndarray):
@@ -89,15 +90,15 @@ class Nearest:
         self.sums = ClusterSums(*sums, float(inertia.sum()))
 
 
-def measure_distances2(X: Any, centers: Array) -> Array:
-    """Return the squared distance of each row to each centre, shape (n, k)."""
+def compute_squared_distances(X: Any, centers: Array) -> Array:
+    """Return the squared distance from each sample to each centre, shape (n, k)."""
     X = _dense_or_csr(X)
     return np.stack([Nearest(X, center[None]).distance2 for center in centers], axis=1)
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment(Query[ClusterSums]):
-    """Assigns all rows to their nearest centres (k, p), and adds them up."""
+    """Assigns all samples to their nearest centres (k, p), and returns the per-cluster sums."""
 
     centers: Array
     origin: Array
@@ -111,16 +112,17 @@ class Assignment(Query[ClusterSums]):
 
 @dataclass(frozen=True, slots=True)
 class PartySums(ClusterSums):
-    """Sums over the rows of each cluster, with the inertia of each."""
+    """`ClusterSums` that also include the inertia of each cluster."""
 
     inertias: Array  # shape (k,)
 
 
 @dataclass(frozen=True, slots=True)
 class PartyAssignment(Query[PartySums]):
-    """An `Assignment` in which a block withholds the sums of clusters with very few of its rows.
+    """An `Assignment` for federated data, which withholds the sums of very small clusters.
 
-    The sum of a single row is that row. Only the total inertia counts all rows.
+    A sum over a single sample would reveal that sample, so a block reports zeros for clusters that
+    contain very few of its samples. Only the total inertia includes all samples.
     """
 
     centers: Array
@@ -143,7 +145,7 @@ class PartyAssignment(Query[PartySums]):
 
 @dataclass(frozen=True, slots=True)
 class Inertia(Query[np.float64]):
-    """Adds up the weighted squared distances of all rows to their nearest centres (k, p)."""
+    """Sums the weighted squared distances from all samples to their nearest centres (k, p)."""
 
     centers: Array
 
@@ -156,14 +158,14 @@ class Inertia(Query[np.float64]):
 
 
 @dataclass(frozen=True, slots=True)
-class TakenRows:
-    """The rows with the largest keys."""
+class SelectedRows:
+    """The samples with the largest keys. Adding two selections keeps the top ``n_rows``."""
 
-    n_rows: int  # how many are taken
+    n_rows: int  # maximum number of samples to keep
     keys: Array  # shape (m,), descending
     rows: Any  # shape (m, p), float64; CSR unless the blocks are dense
     weight: Array  # shape (m,)
-    total: float  # sum of the weights times the distances by which rows were chosen
+    total: float  # sum of the unnormalised sampling probabilities of all candidates
 
     def __add__(self, other: Self) -> Self:
         keys = np.concatenate([self.keys, other.keys])
@@ -178,41 +180,44 @@ class TakenRows:
 
 
 @dataclass(frozen=True, slots=True)
-class RowsFarAway(Query[TakenRows]):
-    """Finds rows far from their nearest centres: the farthest, or with a ``seed`` random ones.
+class SelectDistantRows(Query[SelectedRows]):
+    """Selects samples that are far from their nearest centre.
 
-    The chance of a row is its weight times its squared distance, or its weight if there are no
-    centres. Rows without weight, and those on a centre, are never taken.
+    Without a ``seed``, it selects the farthest samples. With one, it samples at random with
+    probability proportional to weight times squared distance, or to weight alone if there are no
+    centres. Samples with zero weight and samples that coincide with a centre are never selected.
 
     References
     ----------
-    Efraimidis & Spirakis 2006, whose keys make a draw independent of the blocks.
+    Efraimidis & Spirakis 2006. Their random keys make the result independent of the block layout.
     """
 
     centers: Array  # shape (c, p)
     n_rows: int
     seed: int | None = None
-    row_chunks: tuple[int, ...] = ()  # rows of each block; a draw depends on the numbers of rows
+    row_chunks: tuple[int, ...] = ()  # block sizes, from which global row indices are derived
 
     reads = _ROWS
     what = "rows far from their centers"
 
-    def __call__(self, block: Block) -> TakenRows:
+    def __call__(self, block: Block) -> SelectedRows:
         X, weight = block.X, aligned_weight(block.sample_weight)
         weight = np.ones(X.shape[0]) if weight is None else weight
         distance2 = Nearest(X, self.centers).distance2 if len(self.centers) else np.ones(X.shape[0])
-        chance, keys = weight * distance2, np.full(len(weight), -np.inf)
+        sampling_weight, keys = weight * distance2, np.full(len(weight), -np.inf)
         if self.seed is None:
-            np.copyto(keys, distance2, where=chance > 0.0)
+            np.copyto(keys, distance2, where=sampling_weight > 0.0)
         else:
             first = sum(self.row_chunks[: block.number])
             ranks = rank_rows(np.arange(first, first + len(weight)), self.seed)
             draws = np.log((ranks + 0.5) / 2.0**64)
-            np.divide(draws, chance, out=keys, where=chance > 0.0)
+            np.divide(draws, sampling_weight, out=keys, where=sampling_weight > 0.0)
         best = np.argsort(-keys, kind="stable")[: self.n_rows]
         best = best[keys[best] > -np.inf]
         rows = _dense_or_csr(take_rows(X, best)).astype(np.float64)
-        return TakenRows(self.n_rows, keys[best], rows, weight[best], float(chance.sum()))
+        return SelectedRows(
+            self.n_rows, keys[best], rows, weight[best], float(sampling_weight.sum())
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -220,59 +225,65 @@ class LloydState(State):
     """State of `Lloyd`."""
 
     centers: Array  # shape (k, p)
-    # Why centres no longer move; the last assignment then only measures the inertia.
+    # The stopping reason, once the centres are final. One more pass then computes the inertia.
     ending: str = ""
-    n_filled: int = 0  # clusters with rows in the last assignment
-    pending: ClusterSums  # the last assignment, while empty clusters wait for a row
+    n_filled: int = 0  # number of non-empty clusters in the last assignment
+    pending: ClusterSums  # sums of the last assignment, kept while empty clusters are relocated
 
 
 class Lloyd(Solver[LloydState]):
-    """Moves centres (k, p) until their squared moves add up to ``least_move2`` or less."""
+    """Runs Lloyd's algorithm until the centres' total squared shift is <= ``center_shift_tol``."""
 
-    def __init__(self, first: Array, max_iter: int, least_move2: float) -> None:
-        self._first, self._max_iter, self._least_move2 = first, max_iter, least_move2
+    def __init__(self, initial_centers: Array, max_iter: int, center_shift_tol: float) -> None:
+        self._initial_centers, self._max_iter, self._center_shift_tol = (
+            initial_centers,
+            max_iter,
+            center_shift_tol,
+        )
         # The origin is fixed, so that the same assignment gives bit-for-bit identical centres.
-        self._origin = choose_origin(first)
+        self._origin = choose_origin(initial_centers)
 
     def start(self) -> LloydState:
         none = np.empty(0)
-        return LloydState(centers=self._first, pending=ClusterSums(none, none, 0.0))
+        return LloydState(centers=self._initial_centers, pending=ClusterSums(none, none, 0.0))
 
     def ask(self, state: LloydState) -> Query[Any]:
         if state.is_between:
-            return RowsFarAway(state.centers, len(state.centers) - state.n_filled)
+            return SelectDistantRows(state.centers, len(state.centers) - state.n_filled)
         return Assignment(state.centers, self._origin)
 
-    def tell(self, state: LloydState, query: Query[Any], answer: Any) -> LloydState:
-        if isinstance(answer, TakenRows):
-            return self._move(state, _fill(state.pending, state.centers, self._origin, answer))
-        state = replace(state, value=answer.inertia, n_filled=int(np.count_nonzero(answer.weight)))
+    def tell(self, state: LloydState, query: Query[Any], result: Any) -> LloydState:
+        if isinstance(result, SelectedRows):
+            return self._move(
+                state, _relocate_empty_clusters(state.pending, state.centers, self._origin, result)
+            )
+        state = replace(state, value=result.inertia, n_filled=int(np.count_nonzero(result.weight)))
         if state.ending:
             return replace(state, reason=state.ending)
-        if answer.weight.all():
-            return self._move(state, answer)
-        return self._handle_empty(state, answer)
+        if result.weight.all():
+            return self._move(state, result)
+        return self._handle_empty(state, result)
 
     def _handle_empty(self, state: LloydState, sums: ClusterSums) -> LloydState:
         return replace(state, pending=sums, is_between=True)
 
     def _move(self, state: LloydState, sums: ClusterSums) -> LloydState:
         centers, n_iter = sums.means(state.centers, self._origin), state.n_iter + 1
-        move2 = float(((centers - state.centers) ** 2).sum())
-        ending = check_convergence(move2, self._least_move2, n_iter, self._max_iter)
+        center_shift = float(((centers - state.centers) ** 2).sum())
+        ending = check_convergence(center_shift, self._center_shift_tol, n_iter, self._max_iter)
         return replace(
             state,
             centers=centers,
             n_iter=n_iter,
             ending=ending,
-            # The inertia of centres that have not moved is known.
-            reason=ending if move2 == 0.0 else "",
+            # If the centres did not move, their inertia is already known and we can stop now.
+            reason=ending if center_shift == 0.0 else "",
             is_between=False,
         )
 
 
 class PartyLloyd(Lloyd):
-    """Lloyd's method on aggregates alone: an empty cluster keeps its centre, and gets no row."""
+    """Lloyd's algorithm using only aggregates. Empty clusters are not relocated to a sample."""
 
     def ask(self, state: LloydState) -> Query[Any]:
         return PartyAssignment(state.centers, self._origin)
@@ -281,13 +292,15 @@ class PartyLloyd(Lloyd):
         return self._move(state, sums)
 
 
-def _fill(assigned: ClusterSums, centers: Array, origin: Array, farthest: TakenRows) -> ClusterSums:
-    """Give each empty cluster one of the farthest rows, and take it from the row's own cluster."""
+def _relocate_empty_clusters(
+    assigned: ClusterSums, centers: Array, origin: Array, farthest: SelectedRows
+) -> ClusterSums:
+    """Move one of the farthest samples out of its current cluster into each empty cluster."""
     weight, sums = assigned.weight.copy(), assigned.sums.copy()
     empty = np.flatnonzero(weight == 0.0)
     for cluster, row, w in zip(empty, dense(farthest.rows), farthest.weight, strict=False):
-        own, term = int(((centers - row) ** 2).sum(axis=1).argmin()), w * (row - origin)
-        if weight[own] > w:
-            weight[own], sums[own] = weight[own] - w, sums[own] - term
+        source, term = int(((centers - row) ** 2).sum(axis=1).argmin()), w * (row - origin)
+        if weight[source] > w:
+            weight[source], sums[source] = weight[source] - w, sums[source] - term
             weight[cluster], sums[cluster] = w, term
     return ClusterSums(weight, sums, assigned.inertia)

@@ -1,13 +1,14 @@
-"""Initial centres: the best of several k-means runs on weighted points that represent the data.
+"""Initialisation of k-means: the best of several runs on a small, weighted set of points.
 
-The points are a sample, to which k-means|| adds distant rows. Parties' rows must not be sampled, so
-for them the points are the means of many small clusters, which come from splitting larger ones.
+Normally, the points are a random sample, to which k-means|| adds samples far from the current
+centres. Federated data must not be sampled, so there the points are the means of many small
+clusters, which are obtained by repeatedly splitting larger ones.
 
 References
 ----------
-Bahmani et al. 2012, "Scalable k-means++"; Veach & Guibas 1995 for the weight of a row that several
-draws may take; Lattanzi & Sohler 2019, "A better k-means++ algorithm via local search"; Linde, Buzo
-& Gray 1980, "An algorithm for vector quantizer design", for the splitting.
+Bahmani et al. 2012, "Scalable k-means++"; Veach & Guibas 1995, for the multiple importance sampling
+weights; Lattanzi & Sohler 2019, "A better k-means++ algorithm via local search"; Linde, Buzo & Gray
+1980, "An algorithm for vector quantizer design", for the splitting.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import scipy.sparse
 from numpy.typing import NDArray
 from sklearn.cluster import kmeans_plusplus
 
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import MIN_GROUP_ROWS, Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
 from dask_dml._utils.typing import Array
@@ -30,22 +31,25 @@ from dask_dml.cluster._lloyd import (
     Nearest,
     PartyAssignment,
     PartySums,
-    RowsFarAway,
-    TakenRows,
+    SelectDistantRows,
+    SelectedRows,
     choose_origin,
+    compute_squared_distances,
     dense,
-    measure_distances2,
     stack_mixed_rows,
 )
 from dask_dml.errors import DataError
 
-_N_DRAWS = 3  # one of all rows, and the others far from all centres and rows drawn before
+# The first draw samples the whole dataset. Later draws favour samples that are far from the centres
+# and from earlier draws.
+_N_DRAWS = 3
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
-_SWAPS_A_CENTER = 3  # tried in each start
-_MAX_MOVES = 50  # of the centres, for each start on the sample
-_POINTS_A_CENTER = 4  # small clusters that splitting makes
-_NUDGE = 1e-3  # distance of the halves of a split cluster from its mean, relative to its radius
+_SWAPS_PER_CENTER = 3  # local search steps per centre in each run
+_MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each run on the sample
+_POINTS_PER_CENTER = 4  # number of small clusters that splitting creates per final cluster
+# A cluster is split by placing two centres this far from its mean, relative to its radius.
+_SPLIT_OFFSET = 1e-3
 
 
 def check_centers(given: Any, n_clusters: int, n_features: int) -> Array:
@@ -65,7 +69,7 @@ def check_centers(given: Any, n_clusters: int, n_features: int) -> Array:
 
 @dataclass(frozen=True)
 class Starts:
-    """Clusters weighted points several times in this process; see `KMeans` for the fields."""
+    """Runs k-means ``n_init`` times on weighted points in memory; see `KMeans` for the fields."""
 
     init: str | Callable[..., Any]
     n_clusters: int
@@ -74,9 +78,9 @@ class Starts:
     seed: int
 
     def best(self, points: Any, weight: Array) -> Array:
-        """Return the centres (k, p) with the least inertia; points are dense or CSR (m, p)."""
+        """Return the centres (k, p) of the run with the lowest inertia on dense or CSR points."""
         k, (n_points, n_features) = self.n_clusters, points.shape
-        if n_points < k:  # all other rows have zero weight
+        if n_points < k:  # This happens if all other samples have zero weight.
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
@@ -86,17 +90,17 @@ class Starts:
         return centers
 
     def _best(self, points: Any, weight: Array) -> Array:
-        best, least = np.empty(0), np.inf
+        best, best_inertia = np.empty(0), np.inf
         for start in range(self.n_init):
             centers, inertia = self._start(points, weight, self.seed + start), np.inf
             origin = choose_origin(centers)
-            for _ in range(min(_MAX_MOVES, self.max_iter)):
+            for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
                 sums, before = Nearest(points, centers, weight, origin).sums, inertia
                 centers, inertia = sums.means(centers, origin), sums.inertia
                 if inertia > 0.9999 * before:
                     break
-            if inertia < least:
-                best, least = centers, inertia
+            if inertia < best_inertia:
+                best, best_inertia = centers, inertia
         return best
 
     def _start(self, points: Any, weight: Array, seed: int) -> Array:
@@ -107,11 +111,13 @@ class Starts:
         if self.init == "random":
             chosen = random.choice(len(weight), k, replace=False, p=weight / weight.sum())
             return dense(points[chosen])
-        _, chosen = kmeans_plusplus(_near_zero(points), k, sample_weight=weight, random_state=seed)
-        return _swap(points, weight, dense(points[chosen]), seed)
+        _, chosen = kmeans_plusplus(
+            _shift_to_origin(points), k, sample_weight=weight, random_state=seed
+        )
+        return _local_search(points, weight, dense(points[chosen]), seed)
 
 
-def _near_zero(points: Any) -> Any:
+def _shift_to_origin(points: Any) -> Any:
     """Translate the points towards zero, so that scikit-learn's distances stay accurate."""
     if isinstance(points, np.ndarray):
         return points - points[0]
@@ -121,17 +127,22 @@ def _near_zero(points: Any) -> Any:
     return moved
 
 
-def _swap(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
-    """Local search: swap the least useful centre for a distant row if that lowers the inertia."""
+def _local_search(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
+    """Improve the centres by local search.
+
+    Each step replaces the least useful centre with a distant sample, if that lowers the inertia.
+    """
     centers, generator, every = centers.copy(), np.random.default_rng(seed), np.arange(len(weight))
-    distance2 = measure_distances2(rows, centers)
-    for _ in range(_SWAPS_A_CENTER * len(centers)):
+    distance2 = compute_squared_distances(rows, centers)
+    for _ in range(_SWAPS_PER_CENTER * len(centers)):
         first = distance2.argmin(axis=1)
         nearest = distance2[every, first]
-        chance = weight * nearest
-        if not chance.any():
+        sampling_weight = weight * nearest
+        if not sampling_weight.any():
             break
-        (row,) = dense(rows[[generator.choice(len(weight), p=chance / chance.sum())]])
+        (row,) = dense(
+            rows[[generator.choice(len(weight), p=sampling_weight / sampling_weight.sum())]]
+        )
         new = Nearest(rows, row[None]).distance2
         distance2[every, first] = np.inf
         second = distance2.min(axis=1)
@@ -139,9 +150,9 @@ def _swap(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
         with_new = np.minimum(nearest, new)
         missed = weight * (np.minimum(second, new) - with_new)
         loss = np.bincount(first, missed, len(centers))
-        least = int(loss.argmin())
-        if weight @ with_new + loss[least] < chance.sum():
-            centers[least], distance2[:, least] = row, new
+        worst = int(loss.argmin())
+        if weight @ with_new + loss[worst] < sampling_weight.sum():
+            centers[worst], distance2[:, worst] = row, new
     return centers
 
 
@@ -150,7 +161,7 @@ def _swap(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
 
 @dataclass(frozen=True)
 class Sample:
-    """Dense or CSR rows as plain arrays, which a checkpoint can hold."""
+    """Dense or CSR rows, stored as plain arrays so that they can be checkpointed."""
 
     values: Array  # shape (m, p), or the stored values of CSR rows
     indices: NDArray[Any]
@@ -175,25 +186,26 @@ class Sample:
 class SeedingState(State):
     """State of `Seeding`."""
 
-    centers: Array  # shape (k, p), from the first draw and finally from all; empty at the start
-    sample: Sample  # rows of all draws
-    # Number of rows and total chance of each draw, shape (d,).
+    # Centres (k, p) fitted to the first draw, and at the end to all draws. Initially empty.
+    centers: Array
+    sample: Sample  # samples from all draws so far
+    # Number of samples drawn and total sampling weight in each of the d draws, shape (d,).
     n_drawn: Array
     totals: Array
 
 
 class Seeding(Solver[SeedingState]):
-    """Finds initial centres on a sample.
+    """Computes initial centres from a sample of the data.
 
-    For k-means||, each further draw takes two rows per cluster, favouring those far from all
-    centres. The drawn rows are then clustered with importance weights.
+    For k-means||, each draw after the first adds two samples per cluster, favouring samples that
+    are far from all centres. The combined sample is then clustered with importance weights.
     """
 
-    def __init__(self, starts: Starts, survey: Survey) -> None:
-        self._starts, self._row_chunks = starts, survey.row_chunks
-        self._n_features = len(survey.mean)
-        # A stored value of a sparse row comes with its index.
-        row_nbytes = 8 * min(2 * survey.longest_row or self._n_features, self._n_features)
+    def __init__(self, starts: Starts, summary: DataSummary) -> None:
+        self._starts, self._row_chunks = starts, summary.row_chunks
+        self._n_features = len(summary.mean)
+        # Each stored value of a sparse row counts twice, because it also needs a column index.
+        row_nbytes = 8 * min(2 * summary.longest_row or self._n_features, self._n_features)
         self._n_sample = max(min(_SAMPLE_ROWS, _SAMPLE_BYTES // row_nbytes), 20 * starts.n_clusters)
 
     def start(self) -> SeedingState:
@@ -202,47 +214,49 @@ class Seeding(Solver[SeedingState]):
             centers=none, sample=Sample.of(none), n_drawn=np.empty(0, np.intp), totals=np.empty(0)
         )
 
-    def ask(self, state: SeedingState) -> Query[TakenRows]:
+    def ask(self, state: SeedingState) -> Query[SelectedRows]:
         n_draws = len(state.n_drawn)
         n_rows = 2 * self._starts.n_clusters if n_draws else self._n_sample
         seed = self._starts.seed + n_draws
-        return RowsFarAway(self._seeds(state, n_draws), n_rows, seed, self._row_chunks)
+        return SelectDistantRows(self._seeds(state, n_draws), n_rows, seed, self._row_chunks)
 
-    def tell(self, state: SeedingState, query: Query[TakenRows], answer: TakenRows) -> SeedingState:
-        rows = stack_mixed_rows([state.sample.rows(self._n_features), answer.rows])
-        n_new, starts = len(answer.keys), self._starts
+    def tell(
+        self, state: SeedingState, query: Query[SelectedRows], result: SelectedRows
+    ) -> SeedingState:
+        rows = stack_mixed_rows([state.sample.rows(self._n_features), result.rows])
+        n_new, starts = len(result.keys), self._starts
         state = replace(
             state,
             sample=Sample.of(rows),
             n_drawn=np.append(state.n_drawn, n_new),
-            totals=np.append(state.totals, answer.total),
+            totals=np.append(state.totals, result.total),
         )
-        n_draws, has_all = len(state.n_drawn), n_new < answer.n_rows
+        n_draws, has_all = len(state.n_drawn), n_new < result.n_rows
         if n_draws == 1:
-            weight = answer.weight if has_all else np.ones(n_new)
+            weight = result.weight if has_all else np.ones(n_new)
             if has_all or starts.init not in ("k-means||", "k-means++"):
                 return replace(state, centers=starts.best(rows, weight), reason=CONVERGED)
             return replace(state, centers=replace(starts, n_init=1).best(rows, weight))
         if n_draws < _N_DRAWS and not has_all:
-            return replace(state, value=answer.total)
+            return replace(state, value=result.total)
         centers = starts.best(rows, self._weights(state))
-        return replace(state, value=answer.total, centers=centers, reason=CONVERGED)
+        return replace(state, value=result.total, centers=centers, reason=CONVERGED)
 
     def _seeds(self, state: SeedingState, n_draws: int) -> Array:
-        """Return the centres of the first draw, and the rows of the others, up to some draw."""
+        """Return the centres from the first draw, plus the samples of draws 1 to n_draws - 1."""
         start, stop = state.n_drawn[:1].sum(), state.n_drawn[:n_draws].sum()
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])
 
     def _weights(self, state: SeedingState) -> Array:
-        """Return importance weights: the inverse of each row's probability of being drawn."""
+        """Return importance weights: the inverse of each sample's probability of being drawn."""
         rows = state.sample.rows(self._n_features)
-        chance = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
+        sampling_weight = np.full(rows.shape[0], state.n_drawn[0] / state.totals[0])
         for draw in range(1, len(state.n_drawn)):
             if state.totals[draw] > 0.0:
                 distance2 = Nearest(rows, self._seeds(state, draw)).distance2
-                chance += state.n_drawn[draw] * distance2 / state.totals[draw]
-        return np.asarray(1.0 / chance)
+                sampling_weight += state.n_drawn[draw] * distance2 / state.totals[draw]
+        return np.asarray(1.0 / sampling_weight)
 
 
 # -- from aggregates ------------------------------------------------------------------------------
@@ -252,24 +266,24 @@ class Seeding(Solver[SeedingState]):
 class SplittingState(State):
     """State of `Splitting`."""
 
-    centers: Array  # of the small clusters, shape (m, p); finally the initial centres (k, p)
+    centers: Array  # centres (m, p) of the small clusters; at the end, the initial centres (k, p)
     n_rounds: int = 0
 
 
 class Splitting(Solver[SplittingState]):
-    """Finds initial centres from sums over clusters alone.
+    """Computes initial centres from per-cluster sums only, without seeing any sample.
 
-    It begins with one cluster. Each round moves centres to their means, and every other round
-    splits the clusters with the most inertia in two, in a random direction.
+    It starts with a single cluster. Every round moves the centres to their cluster means, and every
+    second round also splits the clusters with the highest inertia in two along a random direction.
     """
 
-    def __init__(self, starts: Starts, survey: Survey) -> None:
-        self._starts, self._spread = starts, np.sqrt(survey.variance)
-        self._origin = np.clip(survey.mean, survey.lower, survey.upper)
-        # Blocks withhold the sums of clusters that are too small.
-        n_visible = survey.n_rows // (4 * MIN_GROUP_ROWS * len(survey.row_chunks))
+    def __init__(self, starts: Starts, summary: DataSummary) -> None:
+        self._starts, self._spread = starts, np.sqrt(summary.variance)
+        self._origin = np.clip(summary.mean, summary.lower, summary.upper)
+        # Blocks withhold the sums of tiny clusters, which limits how many clusters we can use.
+        n_visible = summary.n_rows // (4 * MIN_GROUP_ROWS * len(summary.row_chunks))
         k = starts.n_clusters
-        self._n_points = max(min(_POINTS_A_CENTER * k, n_visible), k)
+        self._n_points = max(min(_POINTS_PER_CENTER * k, n_visible), k)
         self._n_rounds = 2 * math.ceil(math.log2(self._n_points)) + 3
 
     def start(self) -> SplittingState:
@@ -279,18 +293,19 @@ class Splitting(Solver[SplittingState]):
         return PartyAssignment(state.centers, self._origin)
 
     def tell(
-        self, state: SplittingState, query: Query[PartySums], answer: PartySums
+        self, state: SplittingState, query: Query[PartySums], result: PartySums
     ) -> SplittingState:
-        is_filled = answer.weight > 0.0
+        is_filled = result.weight > 0.0
         if not is_filled.any():
             raise DataError(
-                f"no block has {MIN_GROUP_ROWS} rows in one cluster, and sums over fewer must stay "
-                "with their owners: ask KMeans for fewer clusters, or write larger chunks"
+                f"no block has {MIN_GROUP_ROWS} rows in one cluster, and sums over fewer rows must "
+                "stay with their parties (owners=): ask KMeans for fewer clusters, or write "
+                "larger chunks"
             )
-        means, weight = answer.means(state.centers, self._origin), answer.weight
-        scatter = answer.inertias - weight * ((means - state.centers) ** 2).sum(axis=1)
+        means, weight = result.means(state.centers, self._origin), result.weight
+        scatter = result.inertias - weight * ((means - state.centers) ** 2).sum(axis=1)
         means, weight, scatter = means[is_filled], weight[is_filled], scatter[is_filled]
-        state = replace(state, centers=means, value=answer.inertia, n_rounds=state.n_rounds + 1)
+        state = replace(state, centers=means, value=result.inertia, n_rounds=state.n_rounds + 1)
         if state.n_rounds == self._n_rounds:
             return replace(state, centers=self._starts.best(means, weight), reason=CONVERGED)
         if state.n_rounds % 2 == 0:
@@ -298,9 +313,9 @@ class Splitting(Solver[SplittingState]):
         split = np.argsort(-scatter, kind="stable")[: self._n_points - len(means)]
         split = split[scatter[split] > 0.0]
         random = np.random.default_rng([self._starts.seed, state.n_rounds])
-        nudge = self._spread * random.normal(size=(len(split), len(self._spread)))
-        length2 = np.maximum((nudge**2).sum(axis=1), np.finfo(np.float64).eps ** 4)
-        nudge *= _NUDGE * np.sqrt(scatter[split] / weight[split] / length2)[:, None]
-        halves = means[split] + nudge
-        means[split] -= nudge
+        offset = self._spread * random.normal(size=(len(split), len(self._spread)))
+        length2 = np.maximum((offset**2).sum(axis=1), np.finfo(np.float64).eps ** 4)
+        offset *= _SPLIT_OFFSET * np.sqrt(scatter[split] / weight[split] / length2)[:, None]
+        halves = means[split] + offset
+        means[split] -= offset
         return replace(state, centers=np.concatenate([means, halves]))

@@ -1,12 +1,13 @@
-"""The method of the decompositions: the directions in which all rows together vary most.
+"""The eigensolver behind PCA and truncated SVD, which finds the directions of largest variance.
 
-They are the eigenvectors of the scatter matrix, ``(X - mean).T @ (X - mean)``. For up to
-`MOST_GRAM_COLUMNS` columns the survey has computed this matrix. Otherwise a block Krylov method
-multiplies it by a few vectors in each pass, without ever forming it.
+These directions are the leading eigenvectors of the scatter matrix, ``(X - mean).T @ (X - mean)``.
+For up to `MAX_GRAM_FEATURES` features, that matrix is already part of the data summary. For wider
+data, a block Krylov method multiplies it by a few vectors per pass, without ever forming it.
 
-A scatter matrix has the squares of the singular values, so that half of the digits of small ones
-are lost. If these are wanted, another pass projects the rows on all directions, each scaled to unit
-length. The products of such columns keep their digits, as in the second step of Cholesky QR.
+The eigenvalues of the scatter matrix are the squared singular values, so small singular values lose
+half of their significant digits. If any of them are needed, one more pass projects the data onto
+all directions, scaled so that each projected column has unit norm. The Gram matrix of those columns
+is accurate, as in the second step of CholeskyQR2.
 
 References
 ----------
@@ -34,30 +35,31 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.column_blocks import StatisticsPhases
 from dask_dml.linear_model._objective.request import Request
 
-MOST_GRAM_COLUMNS = 2000
-# Eigenvalues below this share of the largest have fewer than eight digits.
-_LEAST_EXACT = 1e-8
-# Scaled directions are at least this long, relative to the longest: shorter ones are rounding.
-_LEAST_LENGTH = 1e-7
+MAX_GRAM_FEATURES = 2000
+# Eigenvalues below this fraction of the largest one have fewer than eight correct digits.
+_MIN_ACCURATE_EIGENVALUE = 1e-8
+# When we rescale the directions, singular values are floored at this fraction of the largest one,
+# because smaller values are only rounding error.
+_MIN_SINGULAR_VALUE = 1e-7
 _ROUNDING = 1e-13
-_SCORES_BYTES = 2**25  # projections of so many rows are in memory together
+_SCORES_BYTES = 2**25  # memory limit for the projections of one batch of samples
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectedSums(SumRecord):
-    """Sums over the rows of a projection on l vectors."""
+    """Sums over all samples that result from projecting the data onto l vectors."""
 
     products: Array  # the scatter matrix times the vectors, shape (l, p)
-    gram: Array  # products of the projections, shape (l, l)
+    gram: Array  # Gram matrix of the projected data, shape (l, l)
 
 
 @dataclass(frozen=True, slots=True)
 class Projection(Query[ProjectedSums]):
-    """Projects all rows on some vectors (l, p), after their mean (p,) was subtracted."""
+    """Centres the samples with ``mean`` (p,), and projects them onto ``vectors`` (l, p)."""
 
     vectors: Array
     mean: Array
-    columns: NDArray[np.intp] | None = None  # the p columns of whole rows to use; None for all
+    columns: NDArray[np.intp] | None = None  # indices of the p features to use; None for all
 
     reads = frozenset({"X", "sample_weight"})
     what = "rows projected on directions"
@@ -80,7 +82,7 @@ class Projection(Query[ProjectedSums]):
 
 
 class ProjectionPhases(StatisticsPhases):
-    """Projects rows whose columns are split into blocks."""
+    """Evaluates a `Projection` on data that is partitioned by columns."""
 
     def target_phase(self) -> Any:
         return ScoresGram()
@@ -91,7 +93,10 @@ class ProjectionPhases(StatisticsPhases):
 
 @dataclass(frozen=True, slots=True)
 class ScoresGram(Phase):
-    """Computes the products of the projections, which are also the values of the rows."""
+    """Computes the Gram matrix of the projections, and passes them on to the column blocks.
+
+    The weighted projections take the place of the per-sample residuals of a linear model.
+    """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
         from dask_dml._matrix.kernels.products import product
@@ -102,36 +107,37 @@ class ScoresGram(Phase):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DirectionsState(State):
-    """State of `Directions`."""
+class EigensolverState(State):
+    """State of `Eigensolver`."""
 
-    # Orthonormal vectors, and the matrix times each, shape (m, p).
+    # The orthonormal Krylov basis, and the scatter matrix times each basis vector; shape (m, p).
     basis: Array
     products: Array
-    asked: Array  # vectors of the next query, shape (l, p)
-    vectors: Array  # the best directions in the span of the basis, shape (l, p)
-    squares: Array  # sums of squares along them, shape (l,)
-    ending: str = ""  # why the search has ended; another pass then makes small squares exact
+    asked: Array  # vectors to project onto in the next query, shape (l, p)
+    vectors: Array  # best approximate eigenvectors in the span of the basis, shape (l, p)
+    squares: Array  # their eigenvalues, which are the squared singular values, shape (l,)
+    # The stopping reason, once the iteration has ended. One more pass may refine small eigenvalues.
+    ending: str = ""
 
 
 @dataclass(frozen=True, eq=False)
-class Directions(Solver[DirectionsState]):
-    """Finds the directions with the largest sums of squares, ``n_wanted`` and some more."""
+class Eigensolver(Solver[EigensolverState]):
+    """Computes the ``n_wanted`` leading eigenvectors of the scatter matrix, plus a few extra."""
 
-    mean: Array  # of the columns, shape (p,)
-    total: float  # sum of squares of all rows
-    scale: float  # factor on weighted sums, which makes the mean weight 1
-    # A row that is added to those less their mean: zeros, or the mean times the root of their
-    # number, which makes up for the mean. Shape (p,).
+    mean: Array  # mean of each feature, shape (p,)
+    total: float  # total sum of squares, which is the trace of the matrix
+    scale: float  # factor that normalises weighted sums to a mean sample weight of 1
+    # An extra row, shape (p,), that is appended to the centred data. It is zero for PCA. For an
+    # uncentred SVD it is ``sqrt(n) * mean``, which undoes the effect of centring on the matrix.
     offset: Array
     n_wanted: int
-    n_vectors: int  # of a query; with all columns, the first query asks for the whole matrix
+    n_vectors: int  # vectors per query; if it equals p, the first query yields the whole matrix
     max_iter: int
     tol: float
     seed: int
     columns: NDArray[np.intp] | None  # see `Projection`
 
-    def start(self) -> DirectionsState:
+    def start(self) -> EigensolverState:
         n_columns = len(self.mean)
         none, empty = np.empty((0, n_columns)), np.empty(0)
         if self.n_vectors < n_columns:
@@ -139,33 +145,35 @@ class Directions(Solver[DirectionsState]):
             first = np.ascontiguousarray(np.linalg.qr(drawn)[0].T)
         else:
             first = np.eye(n_columns)
-        return DirectionsState(basis=none, products=none, asked=first, vectors=none, squares=empty)
+        return EigensolverState(basis=none, products=none, asked=first, vectors=none, squares=empty)
 
-    def ask(self, state: DirectionsState) -> Query[ProjectedSums]:
+    def ask(self, state: EigensolverState) -> Query[ProjectedSums]:
         return Projection(state.asked, self.mean, self.columns)
 
-    def tell(self, state: DirectionsState, query: Any, answer: ProjectedSums) -> DirectionsState:
+    def tell(self, state: EigensolverState, query: Any, result: ProjectedSums) -> EigensolverState:
         along, n_iter = state.asked @ self.offset, state.n_iter + 1
         if state.ending:
-            gram = self.scale * answer.gram + np.outer(along, along)
-            return replace(_measure(state, gram), n_iter=n_iter, reason=state.ending)
-        new = self.scale * answer.products + np.outer(along, self.offset)
+            gram = self.scale * result.gram + np.outer(along, along)
+            return replace(_refine(state, gram), n_iter=n_iter, reason=state.ending)
+        new = self.scale * result.products + np.outer(along, self.offset)
         basis = np.concatenate([state.basis, state.asked])
         products = np.concatenate([state.products, new])
         inner = basis @ products.T
-        squares, turn = np.linalg.eigh(0.5 * (inner + inner.T))
+        squares, rotation = np.linalg.eigh(0.5 * (inner + inner.T))
         squares = np.maximum(squares[::-1][: self.n_vectors], 0.0)
-        turn = turn.T[::-1][: self.n_vectors]
-        vectors, longest, wanted = turn @ basis, squares[0] or 1.0, slice(self.n_wanted)
-        errors = turn[wanted] @ products - squares[wanted, None] * vectors[wanted]
-        left = np.linalg.norm(errors, axis=1).max(initial=0.0) / longest
-        asked, enough = _find_new(new / longest, basis), max(self.tol, _ROUNDING)
-        ending = check_convergence(left, enough, n_iter, self.max_iter, is_exact=not len(asked))
-        is_exact = bool((squares[wanted] >= _LEAST_EXACT * squares[0]).all())
+        rotation = rotation.T[::-1][: self.n_vectors]
+        vectors, largest, wanted = rotation @ basis, squares[0] or 1.0, slice(self.n_wanted)
+        errors = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
+        residual = np.linalg.norm(errors, axis=1).max(initial=0.0) / largest
+        asked, threshold = _extend_basis(new / largest, basis), max(self.tol, _ROUNDING)
+        ending = check_convergence(
+            residual, threshold, n_iter, self.max_iter, is_exact=not len(asked)
+        )
+        is_exact = bool((squares[wanted] >= _MIN_ACCURATE_EIGENVALUE * squares[0]).all())
         if ending and not is_exact:
             lengths = np.sqrt(squares)
-            asked = vectors / np.maximum(lengths, _LEAST_LENGTH * lengths[0])[:, None]
-        return DirectionsState(
+            asked = vectors / np.maximum(lengths, _MIN_SINGULAR_VALUE * lengths[0])[:, None]
+        return EigensolverState(
             value=max(self.total - float(squares[wanted].sum()), 0.0),
             n_iter=n_iter,
             reason=ending if is_exact else "",
@@ -178,23 +186,26 @@ class Directions(Solver[DirectionsState]):
         )
 
 
-def _measure(state: DirectionsState, gram: Array) -> DirectionsState:
-    """Find the directions again, given the products of projections that were scaled."""
+def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
+    """Refine the eigenvectors and eigenvalues using the Gram matrix of the scaled projections."""
     lengths = 1.0 / np.linalg.norm(state.asked, axis=1)
-    squares, turn = np.linalg.eigh(gram)
-    root = np.sqrt(np.maximum(squares, 0.0))[:, None] * turn.T * lengths
-    _, norms, turn = np.linalg.svd(root)
-    return replace(state, vectors=turn @ state.vectors, squares=norms**2)
+    squares, rotation = np.linalg.eigh(gram)
+    root = np.sqrt(np.maximum(squares, 0.0))[:, None] * rotation.T * lengths
+    _, norms, rotation = np.linalg.svd(root)
+    return replace(state, vectors=rotation @ state.vectors, squares=norms**2)
 
 
-def _find_new(vectors: Array, basis: Array) -> Array:
-    """Return an orthonormal basis of what vectors add to another one; empty if that is rounding."""
+def _extend_basis(vectors: Array, basis: Array) -> Array:
+    """Orthonormalise ``vectors`` against ``basis``, and return only the new directions.
+
+    The result is empty if the vectors lie in the span of the basis, up to rounding error.
+    """
     if len(basis) == basis.shape[1]:
         return np.empty((0, len(basis)))
-    for _ in range(2):  # once is not enough if little is left
+    for _ in range(2):  # One Gram-Schmidt pass is inaccurate if the remainder is small.
         vectors = vectors - (vectors @ basis.T) @ basis
-    found, sizes, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
+    directions, sizes, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
     n_new = int(np.count_nonzero(np.abs(np.diag(sizes)) > _ROUNDING))
-    found = found[:, :n_new].T
-    found = found - (found @ basis.T) @ basis
-    return np.ascontiguousarray(found / np.linalg.norm(found, axis=1, keepdims=True))
+    directions = directions[:, :n_new].T
+    directions = directions - (directions @ basis.T) @ basis
+    return np.ascontiguousarray(directions / np.linalg.norm(directions, axis=1, keepdims=True))

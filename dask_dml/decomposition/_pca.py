@@ -1,4 +1,4 @@
-"""Decompositions with the parameters and attributes of scikit-learn's classes."""
+"""PCA, incremental PCA and truncated SVD, with scikit-learn's parameters and attributes."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from dask_dml._data.dask_collections import check_finite, has_partitions, map_fr
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import Survey, TargetKind
-from dask_dml._engine.query import KnownSums
+from dask_dml._engine.data_summary import DataSummary, TargetKind
+from dask_dml._engine.query import PrecomputedSums
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     as_csr,
@@ -44,47 +44,48 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.decomposition._eigensolver import (
-    MOST_GRAM_COLUMNS,
-    Directions,
+    MAX_GRAM_FEATURES,
+    Eigensolver,
     ProjectedSums,
     Projection,
 )
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model._objective.queries import LinearSurveyQuery
+from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 from dask_dml.linear_model._predict import mean_of_rows
 
-_LEAST_POWER = 4  # multiplications by the scatter matrix, besides the first one
-_NO_VARIANCE = 1e-12  # singular values below this share of the largest are rounding
+# Minimum number of power iterations, not counting the first multiplication by the scatter matrix.
+_MIN_POWER_ITERATIONS = 4
+_NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are rounding error.
 
 
 class Decomposed(NamedTuple):
-    """The directions in which some rows vary most."""
+    """The principal directions of a dataset, with its column statistics."""
 
-    columns: ColumnStatistics  # number of rows, means and scatters; the other fields are unused
+    columns: ColumnStatistics  # only n_finite, mean and scatter are set
     vectors: Array  # shape (l, p)
-    squares: Array  # sum of squares of the rows along each direction, shape (l,)
+    squares: Array  # squared singular value of each direction, shape (l,)
 
 
 class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransformer, Estimator):
-    """Base of the decompositions.
+    """Base class of the decompositions.
 
     Parameters
     ----------
     tol : float
-        Beyond 2,000 columns, iterations end early once all components are eigenvectors to this
-        share of the largest eigenvalue.
+        Tolerance of the iterative solver, which is used above 2,000 features. It stops early once
+        every component's eigenvector residual is within this fraction of the largest eigenvalue.
     n_oversamples : int
-        Number of directions besides the components that these iterations follow.
+        Number of extra vectors, beyond ``n_components``, that the iterative solver uses.
     random_state : int, RandomState or None
-        Seed of their first directions; None is 0.
+        Seed for the iterative solver's starting vectors. None is the same as 0.
 
     Attributes
     ----------
     components_ : ndarray of shape (n_components, p)
-        Directions, the one with the largest singular value first. The largest entry of each is
-        positive. `PCA` and `TruncatedSVD` have float32 attributes for float32 input.
+        Principal axes, sorted by decreasing singular value. The entry of largest magnitude in each
+        is positive. For float32 input, `PCA` and `TruncatedSVD` have float32 attributes.
     explained_variance_, explained_variance_ratio_ : ndarray of shape (n_components,)
-        Variance of the rows along each component, and its share of the variance of all columns.
+        Variance of the data along each component, and its fraction of the total variance.
     singular_values_ : ndarray of shape (n_components,)
     """
 
@@ -104,17 +105,18 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     _fitted_numbers: tuple[str, ...] = ("n_iter", "n_passes")
     _is_centered: ClassVar[bool] = True
     _keeps_float32: ClassVar[bool] = True
-    whiten = False  # a parameter of `PCA`
+    whiten = False  # Only `PCA` exposes this as a parameter.
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Find the components.
+        """Compute the components.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Rows of shape (n, p). The weights of a dataset count, relative to their mean.
+            Training data of shape (n, p). If a dataset has sample weights, they are normalised to a
+            mean of 1 and applied.
         y : None
-            Ignored, for scikit-learn's pipelines.
+            Not used; present for compatibility with scikit-learn pipelines.
 
         Returns
         -------
@@ -123,8 +125,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         Raises
         ------
         DataError
-            If there are fewer rows or columns than components, or values that are missing or
-            infinite.
+            If there are fewer samples or features than components, or if X has missing or infinite
+            values.
         """
         rows = open_rows(X)
         decomposed = self._decompose(rows)
@@ -141,42 +143,42 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             tags.transformer_tags.preserves_dtype = ["float64", "float32"]
         return tags
 
-    def _learn(self, found: Decomposed, n_known: int | None = None) -> None:
-        """Set the attributes; ``n_known`` is the number of components if it is decided."""
+    def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
+        """Set the fitted attributes. If given, ``n_known`` overrides `n_components`."""
         raise NotImplementedError
 
     def transform(self, X: Any) -> Any:
-        """Return the components of each row (n, n_components); lazy for lazy rows."""
+        """Project X onto the components, giving shape (n, n_components); lazy if X is lazy."""
         check_is_fitted(self)
         dtype = self._result_dtype(open_rows(X))
-        project = self._projection(self._lengths, dtype)
+        project = self._projection(self._whitening_scales, dtype)
         return self._map_rows(project, X, dtype, (self._n_features_out,))
 
     def inverse_transform(self, X: Any) -> Any:
-        """Return the rows (n, p) that have some components (n, n_components); lazy for lazy X.
+        """Map X of shape (n, n_components) back to the original feature space, shape (n, p).
 
-        Frames become frames of the same library.
+        The result is lazy if X is lazy. A DataFrame gives a DataFrame from the same library.
         """
         check_is_fitted(self)
         rows, names = open_rows(X), tuple(self.get_feature_names_out())
         features = rows.features(self)
         if features.shape[1] != len(names):
             raise DataError(
-                f"X has {features.shape[1]} columns, and {type(self).__name__} has {len(names)} "
-                "components: give inverse_transform what transform returns"
+                f"X has {features.shape[1]} columns, but {type(self).__name__} has {len(names)} "
+                "components: pass the output of transform to inverse_transform"
             )
         if isinstance(features, da.Array):
             features = features.rechunk({1: -1})
-        # The mean is the intercept of each column.
-        vectors = np.column_stack([self.components_.T * self._lengths, self._center])
+        # Each output feature is a linear model of the components, with its mean as the intercept.
+        vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
         dtype, zeros = self._result_dtype(rows), np.zeros(len(names))
         restore = partial(_project, vectors=vectors, mean=zeros, names=names, dtype=dtype)
         columns = getattr(self, "feature_names_in_", range(self.n_features_in_))
         if has_partitions(rows.X):
-            found: Any = map_frame(restore, rows.X, dtype, columns)
+            restored: Any = map_frame(restore, rows.X, dtype, columns)
         else:
-            found = map_rows(restore, features, dtype, len(columns))
-        return like_rows(found, X, self, columns)
+            restored = map_rows(restore, features, dtype, len(columns))
+        return like_rows(restored, X, self, columns)
 
     def _result_dtype(self, rows: Rows) -> np.dtype[Any]:
         return np.result_type(rows.dtype, self.components_.dtype)
@@ -186,8 +188,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         return np.asarray(getattr(self, "mean_", np.zeros(self.n_features_in_)), np.float64)
 
     @property
-    def _lengths(self) -> Array:
-        """Return the factors that ``whiten`` takes out of the components of rows."""
+    def _whitening_scales(self) -> Array:
+        """Divisor of each projected component: its standard deviation if ``whiten``, else 1."""
         deviation = np.sqrt(self.explained_variance_, dtype=np.float64)
         least = np.finfo(self.components_.dtype).eps
         return np.maximum(deviation, least) if self.whiten else np.ones(len(deviation))
@@ -196,55 +198,60 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     def _n_features_out(self) -> int:
         return len(self.components_)
 
-    def _projection(self, lengths: Array, dtype: Any) -> partial[Array]:
-        """Return the function that projects rows on the components, divided by their lengths."""
-        vectors, names = self.components_ / lengths[:, None], self._column_names()
+    def _projection(self, scales: Array, dtype: Any) -> partial[Array]:
+        """Return a function that projects samples onto the components and divides by ``scales``."""
+        vectors, names = self.components_ / scales[:, None], self._column_names()
         return partial(_project, vectors=vectors, mean=self._center, names=names, dtype=dtype)
 
-    def _count_wanted(self, n_rows: int, n_columns: int) -> int:
-        """Return how many directions are needed, or refuse the number of components."""
+    def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
+        """Return the number of eigenvectors to compute, or raise if `n_components` is invalid."""
         raise NotImplementedError
 
     def _decompose(self, rows: Rows, n_known: int = 0) -> Decomposed:
-        """Find the directions in which rows vary most, as many as are known of earlier rows."""
+        """Compute the principal directions of the data.
+
+        `partial_fit` passes ``n_known``, the number of components that the model already has.
+        """
         self._check_arguments()
-        name, is_owned = type(self).__name__, isinstance(rows.dataset, OwnedDataset)
+        name, is_federated = type(self).__name__, isinstance(rows.dataset, OwnedDataset)
         width = sum(getattr(rows.X, "shape", ())[1:])
-        # Only the scatter matrix needs whole rows.
-        needs_rows = "" if width > MOST_GRAM_COLUMNS and not is_owned else None
+        # Only the full scatter matrix requires all columns of a row to be in one block.
+        needs_rows = "" if width > MAX_GRAM_FEATURES and not is_federated else None
         with self._open_run(rows, needs_rows) as opened:
             n_columns = len(names := opened.source.feature_names)
             if n_known:
                 self._check_width(n_columns)
-            has_scatter = n_columns <= MOST_GRAM_COLUMNS
-            query = LinearSurveyQuery(TargetKind.NONE, names, with_moments=has_scatter)
-            survey = opened.survey(query)
-            facts = survey.total
-            n_rows, scale = facts.n_rows, facts.n_rows / facts.weight
-            n_wanted = min(n_known, n_rows) or self._count_wanted(n_rows, n_columns)
+            has_scatter = n_columns <= MAX_GRAM_FEATURES
+            query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
+            summarized = opened.summarize(query)
+            summary = summarized.total
+            n_rows, scale = summary.n_rows, summary.n_rows / summary.weight
+            n_wanted = min(n_known, n_rows) or self._resolve_n_components(n_rows, n_columns)
             n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
-            mean, scatters = facts.mean, n_rows * facts.variance
-            if facts.moments is not None:
-                scatter = np.ascontiguousarray(facts.moments.scatter[:-1, :-1])
-                mean, scatters = facts.moments.mean[:-1], scale * scatter.diagonal()
+            mean, scatters = summary.mean, n_rows * summary.variance
+            if summary.moments is not None:
+                scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
+                mean, scatters = summary.moments.mean[:-1], scale * scatter.diagonal()
                 n_vectors, known = n_columns, ProjectedSums(scatter, scatter)
-                if isinstance(self.n_components, float):  # the first ones, which are exact at once
+                # The components that reach a variance fraction are the leading ones, which are
+                # accurate without a refinement pass.
+                if isinstance(self.n_components, float):
                     n_wanted = 0
-                executor = KnownSums(opened.executor, Projection, known, survey)
+                executor = PrecomputedSums(opened.executor, Projection, known, summarized)
                 opened = replace(opened, executor=executor)
-            elif n_vectors > MOST_GRAM_COLUMNS:
+            elif n_vectors > MAX_GRAM_FEATURES:
                 raise IncompatibleError(
-                    f"{name} would need {n_wanted:,} directions of {n_columns:,} columns, of "
-                    f"which it finds up to {MOST_GRAM_COLUMNS:,}: give n_components a lower number"
+                    f"{name} would need {n_wanted:,} components of {n_columns:,} features, but "
+                    f"computes at most {MAX_GRAM_FEATURES:,}: set n_components to a lower number"
                 )
             offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
             total = float(scatters.sum() + offset @ offset)
             seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max))
-            used = None if has_scatter else _select_used_columns(facts, n_vectors)
+            used = None if has_scatter else _select_used_columns(summary, n_vectors)
             kept = slice(None) if used is None else used
             limits = n_wanted, n_vectors, self._max_iter, self.tol
-            solver = Directions(mean[kept], total, scale, offset[kept], *limits, seed, used)
-            state, self.n_passes_ = opened.train(solver, opened.describe(name), survey)
+            solver = Eigensolver(mean[kept], total, scale, offset[kept], *limits, seed, used)
+            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarized)
         self.n_iter_ = state.n_iter
         columns = ColumnStatistics(n_finite=n_rows, mean=mean, scatter=scatters)
         vectors = np.zeros((len(state.vectors), n_columns))
@@ -252,70 +259,72 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         return Decomposed(columns, vectors, state.squares)
 
     def _check_rank(self, n_rows: int) -> None:
-        """Warn if rows vary in fewer directions than components were asked for."""
+        """Warn if the rank of the data is lower than the requested number of components."""
         wanted, norms = self.n_components, self.singular_values_
-        n_found = np.count_nonzero(norms > _NO_VARIANCE * norms.max(initial=0.0))
-        # Rows less their mean vary in one direction less than there are rows.
+        rank = np.count_nonzero(norms > _NO_VARIANCE * norms.max(initial=0.0))
+        # Centred data has a rank of at most n_rows - 1.
         most = n_rows - 1 if self._is_centered else wanted
-        if isinstance(wanted, Integral) and n_found < min(int(wanted), most):
+        if isinstance(wanted, Integral) and rank < min(int(wanted), most):
             warnings.warn(
-                f"{type(self).__name__}(n_components={wanted}) asks for more directions than rows "
-                f"vary in: only the first {n_found} components mean something; give n_components="
-                f"{n_found}, or columns that do not follow from others",
+                f"{type(self).__name__}(n_components={wanted}) exceeds the rank of the data, so "
+                f"only the first {rank} components are meaningful: set n_components={rank}, "
+                "or use features that are not linearly dependent",
                 UserWarning,
                 stacklevel=3,
             )
 
 
-def _select_used_columns(survey: Survey, n_least: int) -> NDArray[np.intp] | None:
-    """Return the columns of sparse rows that are not all zero, at least ``n_least``; None for all.
+def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.intp] | None:
+    """Return the indices of the nonzero columns of sparse data, or None to use all columns.
 
-    Hashed text leaves most features empty, and the components are zero in those.
+    At least ``min_columns`` are returned. Hashed text leaves most features empty, and the
+    components are zero in those.
     """
-    is_used = (survey.lower != 0.0) | (survey.upper != 0.0)
-    is_used[:n_least] |= np.count_nonzero(is_used) < n_least
-    return np.flatnonzero(is_used) if survey.longest_row and not is_used.all() else None
+    is_used = (summary.lower != 0.0) | (summary.upper != 0.0)
+    is_used[:min_columns] |= np.count_nonzero(is_used) < min_columns
+    return np.flatnonzero(is_used) if summary.longest_row and not is_used.all() else None
 
 
-def _with_signs(vectors: Array) -> Array:
-    """Return a copy in which the largest entry of each vector is positive, as in scikit-learn."""
+def _flip_signs(vectors: Array) -> Array:
+    """Flip signs so that each vector's largest entry is positive, as in scikit-learn."""
     return np.asarray(svd_flip(None, vectors, u_based_decision=False)[1])
 
 
 def _project(X: Any, vectors: Array, mean: Array, names: tuple[str, ...], dtype: Any) -> Array:
-    found = np.empty((X.shape[0], len(vectors)), dtype)
-    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports them
-        for own, scores in score_blocks(X, vectors, mean):
-            found[own] = scores
-    check_finite(found, X, names)
-    return found
+    projected = np.empty((X.shape[0], len(vectors)), dtype)
+    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports these below.
+        for row_slice, scores in score_blocks(X, vectors, mean):
+            projected[row_slice] = scores
+    check_finite(projected, X, names)
+    return projected
 
 
 @with_parameters
 class PCA(_Decomposition):
-    """Principal components: the directions in which rows vary most, and independently.
+    """Principal component analysis: projects data onto its directions of largest variance.
 
-    Rows are read once for up to 2,000 columns. Beyond, they are read once in each power iteration.
-    Sparse rows stay sparse, and transformed rows of lazy data are lazy.
+    With up to 2,000 features, the data is read once. With more, it is read once per power
+    iteration. Sparse input is never densified, and `transform` is lazy if its input is lazy.
 
     Parameters
     ----------
     n_components : int, float, "mle" or None
-        Number of components. A number between 0 and 1 is the share of the variance that they
-        explain at least, "mle" has the number estimated (Minka 2000), and None keeps all.
+        Number of components to keep. A float between 0 and 1 keeps enough components to explain
+        that fraction of the variance, "mle" estimates the number (Minka 2000), and None keeps all.
     whiten : bool
-        Scale the components of rows to variance 1.
+        Whether to scale each transformed component to unit variance.
     svd_solver : {"auto", "full", "covariance_eigh", "arpack", "randomized", "tsqr"}
         The same solver is used for every value. As in scikit-learn, "arpack" with
         ``n_components=None`` leaves out the last component.
     iterated_power : int or "auto"
-        Most power iterations beyond 2,000 columns, at least 4; "auto" is 7.
+        Maximum number of power iterations, which are used above 2,000 features. Values below 4
+        are raised to 4, and "auto" means 7.
 
     Attributes
     ----------
     mean_ : ndarray of shape (p,)
     noise_variance_ : float
-        Mean variance along the directions that were left out.
+        Mean variance of the discarded components.
     n_components_, n_samples_ : int
 
     References
@@ -327,8 +336,8 @@ class PCA(_Decomposition):
     --------
     >>> from dask_dml.decomposition import PCA
     >>> model = PCA(1).fit([[0.0, 0.0], [3.0, 4.0], [6.0, 8.0]])
-    >>> model.components_.round(6)
-    array([[0.6, 0.8]])
+    >>> model.components_.round(6).tolist()
+    [[0.6, 0.8]]
     """
 
     n_components: Any = field(default=None, kw_only=False)
@@ -349,41 +358,45 @@ class PCA(_Decomposition):
     get_covariance = sklearn.decomposition.PCA.get_covariance
     get_precision = sklearn.decomposition.PCA.get_precision
 
-    def _learn(self, found: Decomposed, n_known: int | None = None) -> None:
-        columns, squares, n_rows = found.columns, found.squares, int(found.columns.n_finite)
+    def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
+        columns, squares, n_rows = (
+            decomposed.columns,
+            decomposed.squares,
+            int(decomposed.columns.n_finite),
+        )
         wanted = self.n_components if n_known is None else n_known
         if wanted == "mle":
             wanted = _infer_dimension(squares / (n_rows - 1), n_rows)
         elif wanted is None:
             wanted = min(n_rows, len(squares)) - (self.svd_solver == "arpack")
         elif not isinstance(wanted, Integral):
-            shares = np.cumsum(squares) / (squares.sum() or 1.0)
-            wanted = min(np.searchsorted(shares, wanted, side="right") + 1, len(shares))
+            fractions = np.cumsum(squares) / (squares.sum() or 1.0)
+            wanted = min(np.searchsorted(fractions, wanted, side="right") + 1, len(fractions))
         n_components = int(wanted)
         squares, others = np.split(squares, [n_components])
         total, n_free = float(columns.scatter.sum()), max(n_rows - 1, 1)
-        self.components_ = _with_signs(found.vectors[:n_components])
+        self.components_ = _flip_signs(decomposed.vectors[:n_components])
         self.singular_values_ = np.sqrt(squares)
         self.explained_variance_ = squares / n_free
         self.explained_variance_ratio_ = squares / (total or 1.0)
         self.mean_, self.n_components_, self.n_samples_ = columns.mean, n_components, n_rows
         n_left = min(n_rows, len(self.mean_)) - n_components
-        # If not all directions are known, the total tells what the others have.
+        # If some discarded eigenvalues were not computed, we derive their sum from the total.
         left = others.sum() if len(others) >= n_left else max(total - squares.sum(), 0.0)
         self.noise_variance_ = float(left) / n_free / n_left if n_left > 0 else 0.0
 
     def score_samples(self, X: Any) -> Any:
-        """Return the log-likelihood of each row (n,) in the probabilistic model; lazy if X is."""
+        """Return each sample's log-likelihood under probabilistic PCA, (n,); lazy if X is lazy."""
         check_is_fitted(self)
-        # The same model as that of `get_covariance`.
+        # These variances describe the same Gaussian model as `get_covariance` does.
         noise, explained = self.noise_variance_, self.explained_variance_.astype(np.float64)
         variances, n_known = np.full(self.n_features_in_, noise), len(explained)
         factor = explained if self.whiten else 1.0
         variances[:n_known] += factor * np.maximum(explained - noise, 0.0)
         if variances.min() <= _NO_VARIANCE**2 * variances.max():
             raise IncompatibleError(
-                "PCA has no likelihood, as rows do not vary in some directions: fit it with a "
-                "smaller number n_components, or leave out columns that others determine"
+                "PCA has no likelihood, as the data has zero variance in some directions: fit it "
+                "with a smaller n_components, or remove linearly dependent features"
             )
         others = 1.0 / noise if n_known < len(variances) else 0.0
         precisions, dtype = 1.0 / variances[:n_known], self._result_dtype(open_rows(X))
@@ -394,29 +407,29 @@ class PCA(_Decomposition):
 
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        scores, keep = self.score_samples(X), self._keep_with_owners(open_rows(X).X)
+        scores, keep = self.score_samples(X), self._pin_to_parties(open_rows(X).X)
         return float(scores.mean() if keep is None else mean_of_rows(scores, None, keep))
 
     @property
     def _max_iter(self) -> int:
         power = 7 if self.iterated_power == "auto" else int(self.iterated_power)
-        return 1 + max(power, _LEAST_POWER)
+        return 1 + max(power, _MIN_POWER_ITERATIONS)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         wanted, power = self.n_components, self.iterated_power
         is_count = isinstance(wanted, Integral) and int(wanted) >= 0
-        is_share = isinstance(wanted, Real) and 0.0 < float(wanted) < 1.0
-        if not (is_count or is_share or wanted is None or wanted == "mle"):
-            words = "an integer >= 0, a share of the variance between 0 and 1, 'mle' or None"
-            raise wrong_argument(self, "n_components", words)
+        is_fraction = isinstance(wanted, Real) and 0.0 < float(wanted) < 1.0
+        if not (is_count or is_fraction or wanted is None or wanted == "mle"):
+            expected = "an integer >= 0, a fraction of the variance between 0 and 1, 'mle' or None"
+            raise wrong_argument(self, "n_components", expected)
         if power != "auto" and not (isinstance(power, Integral) and int(power) >= 0):
             raise wrong_argument(self, "iterated_power", "an integer >= 0 or 'auto'")
 
-    def _count_wanted(self, n_rows: int, n_columns: int) -> int:
+    def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
         wanted, most, name = self.n_components, min(n_rows, n_columns), type(self).__name__
         if n_rows < 2:
-            raise DataError(f"{name} needs at least 2 rows to vary, found n_samples={n_rows}")
+            raise DataError(f"{name} needs at least 2 samples, found n_samples={n_rows}")
         if wanted == "mle" and n_rows < n_columns:
             raise DataError(
                 "n_components='mle' is only supported if n_samples >= n_features, found "
@@ -433,14 +446,14 @@ class PCA(_Decomposition):
 def _score_rows(
     project: partial[Array], precisions: Array, constant: float, dtype: Any, X: Any
 ) -> Array:
-    """Compute log-likelihoods, given inverse variances along components and along the rest."""
+    """Compute log-likelihoods. ``precisions`` has one entry per component, then one for noise."""
     squares, mean = project(X) ** 2, project.keywords["mean"]
     left = np.maximum(_squared_distances(X, mean) - squares.sum(axis=1), 0.0)
     return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant), dtype)
 
 
 def _squared_distances(X: Any, mean: Array) -> Array:
-    """Return the squared distance of each row to the mean; sparse rows stay sparse."""
+    """Return each sample's squared distance to the mean, without densifying sparse input."""
     if isinstance(X, np.ndarray):
         norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
         return np.concatenate([np.empty(0), *norms])
@@ -452,17 +465,18 @@ def _squared_distances(X: Any, mean: Array) -> Array:
 
 @with_parameters
 class IncrementalPCA(PCA):
-    """Principal components of rows that keep coming.
+    """Principal component analysis with support for incremental learning.
 
-    `fit` finds the same components as `PCA`, from all rows together; scikit-learn's class finds
-    them batch by batch, and only nearly. `partial_fit` adds rows to those before, of which it keeps
-    the mean and the components alone. So components are exact if all are kept, or if later rows
-    vary in the same directions.
+    `fit` uses all the data at once and gives the same components as `PCA`, whereas scikit-learn's
+    class works batch by batch and only approximates them. `partial_fit` updates the model with new
+    samples, and keeps only the mean and the components of the earlier ones. Its result is therefore
+    exact if all components are kept, or if the new samples vary in the same directions as the
+    earlier ones.
 
     Attributes
     ----------
     var_ : ndarray of shape (p,)
-        Variances of the columns.
+        Variance of each feature.
     n_samples_seen_ : int
 
     References
@@ -473,60 +487,62 @@ class IncrementalPCA(PCA):
     --------
     >>> from dask_dml.decomposition import IncrementalPCA
     >>> model = IncrementalPCA(1).partial_fit([[0.0, 0.0], [3.0, 4.0]])
-    >>> model.partial_fit([[6.0, 8.0]]).components_.round(6)
-    array([[0.6, 0.8]])
+    >>> model.partial_fit([[6.0, 8.0]]).components_.round(6).tolist()
+    [[0.6, 0.8]]
     """
 
     batch_size: Any = no_effect(None)
 
     _fitted = (*PCA._fitted, "var")
     _fitted_numbers = (*PCA._fitted_numbers, "n_samples_seen")
-    _keeps_float32 = False  # as in scikit-learn; `partial_fit` goes on from the attributes
+    # As in scikit-learn, the attributes stay float64, because `partial_fit` continues from them.
+    _keeps_float32 = False
 
     def partial_fit(self, X: Any, y: Any = None, check_input: bool = True) -> Self:
-        """Add rows to those of earlier calls; see `fit` for the arguments."""
+        """Update the model with a new batch of samples; see `fit` for the parameters."""
         if not hasattr(self, "components_"):
             return self.fit(X)
         n_known, n_rows = len(self.components_), int(self.n_samples_seen_)
         if isinstance(self.n_components, Integral) and self.n_components != n_known:
             raise IncompatibleError(
-                f"IncrementalPCA(n_components={self.n_components}) has {n_known} components of "
-                "earlier rows: leave n_components as it was, or call fit"
+                f"IncrementalPCA(n_components={self.n_components}) has {n_known} components from "
+                "earlier batches: keep n_components unchanged, or call fit"
             )
         before = ColumnStatistics(n_finite=n_rows, mean=self.mean_, scatter=n_rows * self.var_)
-        found = self._decompose(self._open_rows(X), n_known)
-        together = before + found.columns
-        # The distance of the two means counts like another row.
-        share = n_rows * found.columns.n_finite / together.n_finite
+        decomposed = self._decompose(self._open_rows(X), n_known)
+        together = before + decomposed.columns
+        # The difference between the two means enters the SVD as one extra, weighted row.
+        weight = n_rows * decomposed.columns.n_finite / together.n_finite
         parts = (
             self.singular_values_[:, None] * self.components_,
-            np.sqrt(found.squares)[:, None] * found.vectors,
-            np.sqrt(share) * (before.mean - found.columns.mean)[None],
+            np.sqrt(decomposed.squares)[:, None] * decomposed.vectors,
+            np.sqrt(weight) * (before.mean - decomposed.columns.mean)[None],
         )
         with single_threaded_blas():
             _, norms, vectors = np.linalg.svd(np.concatenate(parts), full_matrices=False)
         self._learn(Decomposed(together, vectors, norms**2), n_known)
         return self
 
-    def _learn(self, found: Decomposed, n_known: int | None = None) -> None:
-        super()._learn(found, n_known)
+    def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
+        super()._learn(decomposed, n_known)
         self.n_samples_seen_ = self.n_samples_
-        self.var_ = found.columns.scatter / self.n_samples_
+        self.var_ = decomposed.columns.scatter / self.n_samples_
 
 
 @with_parameters
 class TruncatedSVD(_Decomposition):
-    """The largest singular values of the rows as they are, without subtracting the mean.
+    """Dimensionality reduction by truncated SVD, which unlike PCA does not centre the data.
 
-    It suits sparse rows such as word counts, of which it makes a few dense columns (latent semantic
-    analysis). Rows are read as often as for `PCA`.
+    It is well suited to sparse data such as word counts, which it reduces to a few dense features
+    (latent semantic analysis). It makes the same number of passes over the data as `PCA`.
 
     Parameters
     ----------
     n_components : int
-        Number of components, at most that of columns.
+        Number of components, at most the number of features.
     n_iter : int
-        Most power iterations beyond 2,000 columns, at least 4.
+        Maximum number of power iterations, which are used above 2,000 features. Values below 4 are
+        raised to 4.
 
     References
     ----------
@@ -535,8 +551,9 @@ class TruncatedSVD(_Decomposition):
     Examples
     --------
     >>> from dask_dml.decomposition import TruncatedSVD
-    >>> TruncatedSVD(1).fit([[3.0, 4.0], [6.0, 8.0]]).transform([[3.0, 4.0]]).round(6)
-    array([[5.]])
+    >>> model = TruncatedSVD(1).fit([[3.0, 4.0], [6.0, 8.0]])
+    >>> model.transform([[3.0, 4.0]]).round(6).tolist()
+    [[5.0]]
     """
 
     n_components: Count = field(default=2, kw_only=False)
@@ -549,9 +566,12 @@ class TruncatedSVD(_Decomposition):
 
     _is_centered = False
 
-    def _learn(self, found: Decomposed, n_known: int | None = None) -> None:
-        columns, kept = found.columns, slice(min(int(self.n_components), found.columns.n_finite))
-        vectors, squares = _with_signs(found.vectors[kept]), found.squares[kept]
+    def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
+        columns, kept = (
+            decomposed.columns,
+            slice(min(int(self.n_components), decomposed.columns.n_finite)),
+        )
+        vectors, squares = _flip_signs(decomposed.vectors[kept]), decomposed.squares[kept]
         variance = np.maximum(squares / columns.n_finite - (vectors @ columns.mean) ** 2, 0.0)
         total = float(columns.scatter.sum()) / columns.n_finite
         self.components_, self.singular_values_ = vectors, np.sqrt(squares)
@@ -559,9 +579,9 @@ class TruncatedSVD(_Decomposition):
 
     @property
     def _max_iter(self) -> int:
-        return 1 + max(int(self.n_iter), _LEAST_POWER)
+        return 1 + max(int(self.n_iter), _MIN_POWER_ITERATIONS)
 
-    def _count_wanted(self, n_rows: int, n_columns: int) -> int:
+    def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
         if self.n_components > n_columns:
             raise DataError(
                 f"n_components({self.n_components}) must be <= n_features({n_columns}): give a "

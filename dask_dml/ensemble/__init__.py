@@ -1,4 +1,4 @@
-"""Gradient boosting and random forests, both grown on histograms."""
+"""Histogram-based gradient boosting and random forests."""
 
 from dask_dml._utils.lazy_import import attach
 

@@ -1,4 +1,4 @@
-"""The solver of all ensembles: it grows some trees at a time, many nodes of each in a query."""
+"""The solver behind all tree ensembles. It grows trees in batches, many nodes per query."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from dask_dml._loss.losses import PinballLoss
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import (
-    CountNodes,
-    CountResiduals,
-    KeepRows,
+    BuildHistograms,
+    BuildResidualHistograms,
+    InitBlockState,
     LossSums,
     Objective,
     StartTrees,
 )
-from dask_dml.ensemble._grower import GrownTree, Growth, HistogramMemory, TreeParameters
+from dask_dml.ensemble._grower import GrownTree, HistogramPool, TreeGrower, TreeParameters
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch
 from dask_dml.ensemble._predictor import Trees
 
-# Gains usually fall to this share from one tree to the next.
-_NEXT_GAIN = 0.92
+# The smallest split gain typically shrinks by this factor from one tree to the next.
+_GAIN_DECAY = 0.92
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,50 +36,50 @@ class EnsembleState(State):
     """State of `EnsembleSolver`."""
 
     trees: Trees
-    # Mean loss of the rows that grow trees, and of those held out, after each iteration.
+    # Mean training loss and mean validation loss after each iteration.
     curve: Array  # shape (n_iter + 1, 2)
-    baseline: Array  # scores without trees, shape (K,)
-    has_baseline: bool  # False while the quantile that is the baseline is searched
-    # Only within a round: the sums at its start, the trees that grow, and the search for the values
-    # of their leaves.
-    found: LossSums | None = None
-    growths: list[Growth] | None = None
+    baseline: Array  # raw prediction before the first tree, shape (K,)
+    has_baseline: bool  # False while the baseline of a quantile loss is still being computed
+    # The remaining fields are only used within a round: the loss sums from its start, the trees
+    # being grown, and the quantile search for their leaf values.
+    loss_sums: LossSums | None = None
+    growers: list[TreeGrower] | None = None
     search: QuantileSearch | None = None
 
 
 @dataclass(eq=False)
 class EnsembleSolver(Solver[EnsembleState]):
-    """Grows trees in rounds: one of each output for boosting, and several for forests."""
+    """Grows a batch of trees per round: one per output for boosting, and several for forests."""
 
     objective: Objective
     parameters: TreeParameters
     encoder: TargetEncoder
-    rows: KeepRows
-    helpers: HelperThreads  # they find splits
+    init_step: InitBlockState
+    helpers: HelperThreads  # threads that search for splits
     max_iter: int
-    # Trees that are there already, and their curve; the objective has their baseline.
-    first: Trees
-    first_curve: Array
-    patience: int = 0  # iterations without progress after which to stop; 0 never stops
+    # Trees and loss curve of the previous fit, for a warm start. Its baseline is in `objective`.
+    initial_trees: Trees
+    initial_curve: Array
+    patience: int = 0  # iterations without improvement before stopping early; 0 disables this
     tol: float = 0.0
-    # Rows in this process from which no trees grow, with the values of both steps.
-    held_out: Sequence[Block] = ()
+    # Blocks of a separate validation set, held in this process with both steps already applied.
+    validation_blocks: Sequence[Block] = ()
 
     def __post_init__(self) -> None:
-        n_trees = self.objective.n_members * len(self.objective.baseline)
+        n_trees = self.objective.n_parallel_trees * len(self.objective.baseline)
         n_bins = int(self.parameters.offsets[-1])
-        self._memory = [HistogramMemory(n_bins, self.helpers) for _ in range(n_trees)]
+        self._pools = [HistogramPool(n_bins, self.helpers) for _ in range(n_trees)]
         loss = self.objective.loss
-        # Leaves of a loss without curvature get the quantile of their residuals at this level.
+        # The pinball loss has no hessian, so leaf values are set to this quantile of the residuals.
         self._level = loss.level if isinstance(loss, PinballLoss) else None
-        # The last trees as blocks have grown them.
+        # The most recent batch of trees, in the form that blocks use to update their predictions.
         self._last: tuple[GrownTree, ...] = ()
 
     def start(self) -> EnsembleState:
-        n_iter = len(self.first) // len(self.objective.baseline)
+        n_iter = len(self.initial_trees) // len(self.objective.baseline)
         return EnsembleState(
-            trees=self.first,
-            curve=self.first_curve[:n_iter],  # the loss of the last iteration is measured again
+            trees=self.initial_trees,
+            curve=self.initial_curve[:n_iter],  # The last iteration's loss will be recomputed.
             baseline=self.objective.baseline,
             has_baseline=self._level is None or n_iter > 0,
             n_iter=n_iter,
@@ -87,109 +87,114 @@ class EnsembleSolver(Solver[EnsembleState]):
         )
 
     def steps(self, state: EnsembleState) -> list[Step]:
-        return [self.encoder, self.rows]
+        return [self.encoder, self.init_step]
 
     def recall(self, state: EnsembleState) -> StartTrees:
-        n_members = self._count_members(state)
-        objective = self.objective._replace(baseline=state.baseline, n_members=n_members)
+        n_parallel_trees = self._count_parallel_trees(state)
+        objective = self.objective._replace(
+            baseline=state.baseline, n_parallel_trees=n_parallel_trees
+        )
         return StartTrees(objective, len(state.trees), state.trees, self._last)
 
-    def _count_members(self, state: EnsembleState) -> int:
-        """Return how many trees of each output grow next."""
+    def _count_parallel_trees(self, state: EnsembleState) -> int:
+        """Return the number of trees per output to grow in the next batch."""
         n_iter = len(state.trees) // len(state.baseline)
-        return min(self.objective.n_members, self.max_iter - n_iter)
+        return min(self.objective.n_parallel_trees, self.max_iter - n_iter)
 
     def ask(self, state: EnsembleState) -> Query[Any]:
         start = self.recall(state)
-        if state.found is None:
+        if state.loss_sums is None:
             return start
-        growths = state.growths or self._start_growths(state, state.found)
-        query = CountNodes(
+        growers = state.growers or self._make_growers(state, state.loss_sums)
+        query = BuildHistograms(
             start,
-            tuple(growth.splits for growth in growths),
-            tuple(tuple(growth.counted) for growth in growths),
-            state.found.scales,
+            tuple(grower.splits for grower in growers),
+            tuple(tuple(grower.nodes_to_build) for grower in growers),
+            state.loss_sums.scales,
             self.parameters.offsets,
-            tuple(growth.n_known for growth in growths),
+            tuple(grower.n_known for grower in growers),
         )
         if state.search is None:
             return query
-        own: dict[str, Any] = vars(query) | {"counted": (state.search.leaves,), "offsets": OFFSETS}
-        return CountResiduals(**own, upper=state.search.upper)
+        arguments: dict[str, Any] = vars(query) | {
+            "nodes_to_build": (state.search.leaves,),
+            "offsets": OFFSETS,
+        }
+        return BuildResidualHistograms(**arguments, upper=state.search.upper)
 
-    def _start_growths(self, state: EnsembleState, found: LossSums) -> list[Growth]:
-        """Return the next trees, whose roots have not been counted yet."""
-        gain, seed = _NEXT_GAIN * state.trees.last_gain, self.objective.seed + len(state.trees)
-        scales = found.scales
+    def _make_growers(self, state: EnsembleState, loss_sums: LossSums) -> list[TreeGrower]:
+        """Create a grower for each tree of the next batch. No histograms have been built yet."""
+        gain, seed = _GAIN_DECAY * state.trees.last_min_gain, self.objective.seed + len(state.trees)
+        scales = loss_sums.scales
         return [
-            Growth(self.parameters, scale, seed + t, memory, gain)
-            for t, (scale, memory) in enumerate(zip(scales, self._memory, strict=False))
+            TreeGrower(self.parameters, scale, seed + t, pool, gain)
+            for t, (scale, pool) in enumerate(zip(scales, self._pools, strict=False))
         ]
 
-    def tell(self, state: EnsembleState, query: Query[Any], answer: Any) -> EnsembleState:
-        if isinstance(answer, LossSums):
-            for block in self.held_out:
-                answer += query(block)
-            return self._end_round(state, answer)
+    def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
+        if isinstance(result, LossSums):
+            for block in self.validation_blocks:
+                result += query(block)
+            return self._end_round(state, result)
         if state.search is not None:
-            return self._narrow(state, state.search, answer.sums[:, 1])
-        assert state.found is not None
-        growths = state.growths or self._start_growths(state, state.found)
-        edges = np.cumsum([len(growth.counted) for growth in growths])[:-1]
-        for growth, own in zip(growths, np.split(answer.sums, edges), strict=True):
-            if len(own):
-                growth.grow(own)
-        state = replace(state, growths=growths, is_between=True)
-        if not all(growth.is_complete for growth in growths):
+            return self._narrow(state, state.search, result.sums[:, 1])
+        assert state.loss_sums is not None
+        growers = state.growers or self._make_growers(state, state.loss_sums)
+        boundaries = np.cumsum([len(grower.nodes_to_build) for grower in growers])[:-1]
+        for grower, histograms in zip(growers, np.split(result.sums, boundaries), strict=True):
+            if len(histograms):
+                grower.grow(histograms)
+        state = replace(state, growers=growers, is_between=True)
+        if not all(grower.is_complete for grower in growers):
             return state
         if self._level is not None:
-            return replace(state, search=QuantileSearch(self._level, growths[0].leaves))
-        return self._finish_trees(state, growths)
+            return replace(state, search=QuantileSearch(self._level, growers[0].leaves))
+        return self._finish_trees(state, growers)
 
     def _narrow(
         self, state: EnsembleState, search: QuantileSearch, weight: NDArray[np.int64]
     ) -> EnsembleState:
-        """Go on with the search for quantiles, which are values of leaves or the baseline."""
+        """Advance the quantile search, which yields either the leaf values or the baseline."""
         search.narrow(weight)
         values = search.values
         if values is None:
             return state
         state = replace(state, search=None)
-        if state.growths is not None:
-            state.growths[0].set_leaves(values)
-            return self._finish_trees(state, state.growths)
-        # Residuals lose digits, so that the search is repeated until nothing is left.
+        if state.growers is not None:
+            state.growers[0].set_leaf_values(values)
+            return self._finish_trees(state, state.growers)
+        # The search has limited precision, so we repeat it until the residuals' quantile is zero.
         is_last = not 0.0 < abs(values[0]) < np.inf
         baseline = state.baseline + (0.0 if is_last else values)
-        return replace(state, baseline=baseline, has_baseline=is_last, found=None)
+        return replace(state, baseline=baseline, has_baseline=is_last, loss_sums=None)
 
-    def _finish_trees(self, state: EnsembleState, growths: Sequence[Growth]) -> EnsembleState:
+    def _finish_trees(self, state: EnsembleState, growers: Sequence[TreeGrower]) -> EnsembleState:
         trees, last = state.trees, list[GrownTree]()
-        for t, growth in enumerate(growths):
-            tree, grown = growth.finish(t % len(state.baseline))
+        for t, grower in enumerate(growers):
+            tree, grown = grower.finish(t % len(state.baseline))
             trees += tree
             last.append(grown)
         self._last = tuple(last)
-        return replace(state, trees=trees, growths=None, found=None, is_between=True)
+        return replace(state, trees=trees, growers=None, loss_sums=None, is_between=True)
 
-    def _end_round(self, state: EnsembleState, found: LossSums) -> EnsembleState:
-        """Take the losses after the last trees, and decide whether others follow."""
+    def _end_round(self, state: EnsembleState, loss_sums: LossSums) -> EnsembleState:
+        """Record the losses after the latest trees, and decide whether to stop."""
         if not state.has_baseline:
             assert self._level is not None
-            return replace(state, found=found, search=QuantileSearch(self._level, (0,)))
+            return replace(state, loss_sums=loss_sums, search=QuantileSearch(self._level, (0,)))
         n_iter = len(state.trees) // len(state.baseline)
-        # After a restart from a checkpoint, the losses of the last trees are computed once more.
+        # After resuming from a checkpoint, the latest losses are recomputed and replace the old.
         is_new, is_known = n_iter > state.n_iter, n_iter == state.n_iter and state.value < np.inf
-        curve = np.vstack([state.curve[:-1] if is_known else state.curve, found.means])
+        curve = np.vstack([state.curve[:-1] if is_known else state.curve, loss_sums.means])
         progress = np.inf
         if self.patience and len(curve) > self.patience:
-            has_held_out = bool(found.losses[1, 1] > 0.0)
-            own = curve[:, int(has_held_out)]
-            progress = float(own[-self.patience - 1] - own[-self.patience :].min())
+            has_validation = bool(loss_sums.losses[1, 1] > 0.0)
+            monitored = curve[:, int(has_validation)]
+            progress = float(monitored[-self.patience - 1] - monitored[-self.patience :].min())
         return replace(
             state,
             curve=curve,
-            found=found,
+            loss_sums=loss_sums,
             value=float(curve[-1, 0]),
             held_out=float(curve[-1, 1]),
             n_iter=n_iter,
@@ -197,9 +202,9 @@ class EnsembleSolver(Solver[EnsembleState]):
             is_between=not is_new,
         )
 
-    def find_difference(self, state: EnsembleState, answer: LossSums) -> str:
-        for block in self.held_out:
-            answer += self.recall(state)(block)
-        if np.array_equal(answer.means, state.curve[-1], equal_nan=True):
+    def describe_difference(self, state: EnsembleState, result: LossSums) -> str:
+        for block in self.validation_blocks:
+            result += self.recall(state)(block)
+        if np.array_equal(result.means, state.curve[-1], equal_nan=True):
             return ""
-        return f"the loss of its trees is {state.value!r} there and {float(answer.means[0])!r} here"
+        return f"the loss of its trees is {state.value!r} there and {float(result.means[0])!r} here"

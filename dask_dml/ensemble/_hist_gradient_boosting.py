@@ -1,4 +1,4 @@
-"""Gradient boosting of trees on binned columns, with the parameters of scikit-learn's."""
+"""Histogram-based gradient boosting, with the same parameters as scikit-learn's estimators."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import Survey, SurveyQuery, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
     DevianceLoss,
@@ -29,61 +29,66 @@ from dask_dml._loss.losses import (
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.param_validation import (
     Count,
-    InnerShare,
     NotNegative,
+    OpenFraction,
     Positive,
-    SomeShare,
+    PositiveFraction,
     check_choice,
     with_parameters,
     wrong_argument,
 )
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor, round_off
+from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor, round_mantissa
 from dask_dml.ensemble._binning import Binner, bin_source
-from dask_dml.ensemble._block_state import GrowingRows, KeepRows, Objective
+from dask_dml.ensemble._block_state import InitBlockState, Objective, TreeBlockState
 from dask_dml.ensemble._booster import EnsembleSolver
 from dask_dml.ensemble._predictor import Ensemble, Link
 from dask_dml.errors import DataError, IncompatibleError
 
-_EARLY_ROWS = 10_000  # from which `early_stopping="auto"` holds rows out, as in scikit-learn
-_RANKED_ROWS = 100_000  # up to which exactly the wanted number of rows is held out
-# Largest table of bins of which blocks keep a second copy, by columns.
-_COPIED_BYTES = 2**28
-# Most that one tree adds to a logarithm or to log-odds. The loss of a rare class has so little
-# curvature that a full Newton step overshoots, and the following ones diverge.
-_LARGEST_STEP = 2.0
+# As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
+_AUTO_EARLY_STOPPING_ROWS = 10_000
+# Up to this many samples, the validation set has exactly the requested size.
+_MAX_EXACT_SPLIT_ROWS = 100_000
+# Blocks keep a second, column-major copy of the binned data only if it is at most this large.
+_MAX_COPY_BYTES = 2**28
+# One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
+# is so small that a full Newton step would overshoot, and the following steps would diverge.
+_MAX_STEP = 2.0
 
 
 @with_parameters
 class BaseHistGradientBoosting(TreeEstimator):
-    """Base of the boosted trees.
+    """Base class of the gradient boosting estimators.
 
     Parameters
     ----------
     learning_rate : float
-        Factor on the values of all leaves. Unlike in scikit-learn, one tree changes log-odds and
-        logarithms by at most 2, so that fits of rare classes do not diverge.
+        Shrinkage factor applied to the leaf values. Unlike in scikit-learn, one tree changes a
+        log-odds or log prediction by at most 2, which keeps fits with rare classes from diverging.
     max_iter : int
-        Most iterations, each of which adds a tree, or one for each of several classes.
+        Maximum number of boosting iterations. Each adds one tree, or one tree per class in
+        multiclass classification.
     l2_regularization : float
-        Penalty on the squared values of leaves.
+        L2 penalty on the leaf values.
     interaction_cst : {"pairwise", "no_interactions"}, sequence of sets of int, or None
-        Groups of columns, by number, that may act together in a tree. The columns in no group are
-        one more group.
+        Interaction constraints: sets of feature indices that are allowed to interact in a tree.
+        Features that are not listed form one additional set.
     subsample : float
-        Share of the rows that is drawn for each iteration.
+        Fraction of the samples that is drawn for each iteration.
     early_stopping : "auto" or bool
-        Whether to stop when held-out rows get no better; "auto" does so above 10,000 rows.
+        Whether to stop when the validation loss no longer improves. "auto" enables early stopping
+        if there are more than 10,000 samples.
     scoring : "loss"
-        Measure of progress.
+        Metric used for early stopping.
     validation_fraction : float, int or None
-        Share or number of the rows that are held out, unless `fit` is given some. With None, the
-        loss of the rows from which trees grow decides when to stop.
+        Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
+        passed to `fit`. If None, early stopping uses the training loss.
     n_iter_no_change : int
-        Iterations after which to stop if none of them was better than the one before them.
+        Stop early if none of the last ``n_iter_no_change`` iterations has improved on the iteration
+        that preceded them.
     tol : float
-        Smallest fall of the loss that counts as better.
+        Minimum decrease in the loss that counts as an improvement.
 
     Attributes
     ----------
@@ -91,15 +96,16 @@ class BaseHistGradientBoosting(TreeEstimator):
         1, or the number of classes if there are more than two.
     do_early_stopping_ : bool
     train_score_, validation_score_ : ndarray of shape (iterations + 1,)
-        Mean loss times -1, before the first iteration and after each one, of the rows from which
-        trees grow and of those held out. Empty without early stopping or held-out rows.
+        Negative mean loss on the training and validation sets, before the first iteration and after
+        each one. Both are empty without early stopping, and the second also without a validation
+        set.
     """
 
     learning_rate: Positive = 0.1
     max_iter: Count = 100
     l2_regularization: NotNegative = 0.0
     interaction_cst: Any = None
-    subsample: SomeShare = 1.0
+    subsample: PositiveFraction = 1.0
     early_stopping: Literal["auto", True, False] = "auto"
     scoring: Literal["loss"] = "loss"
     validation_fraction: Positive | None = 0.1
@@ -119,18 +125,18 @@ class BaseHistGradientBoosting(TreeEstimator):
         y_val: Any = None,
         sample_weight_val: Any = None,
     ) -> Self:
-        """Grow the trees.
+        """Fit the gradient boosting model.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Rows of shape (n, p). Values may be missing (NaN).
-        y : array-like, dask array or Series of shape (n,); left out with a dataset
+            Training data of shape (n, p). Missing values (NaN) are supported.
+        y : array-like, dask array or Series of shape (n,); omit if X is a dataset
         sample_weight : array-like, dask array or Series of shape (n,), optional
         X_val, y_val, sample_weight_val : like X, y and sample_weight, optional
-            Rows that are held out for early stopping. Each of their values takes a byte of this
-            process. A pipeline hands them over as they are, unless it has
-            ``transform_input=["X_val"]``.
+            Validation set for early stopping. It is binned and kept in the memory of this process,
+            at one byte per value. A pipeline passes it through untransformed, unless the pipeline
+            has ``transform_input=["X_val"]``.
 
         Returns
         -------
@@ -139,11 +145,11 @@ class BaseHistGradientBoosting(TreeEstimator):
         Raises
         ------
         DataError
-            If the target has missing values, or values that the loss cannot take.
+            If the target has missing values, or values that are invalid for the loss.
         IncompatibleError
-            If arguments do not go together.
+            If the arguments are incompatible with each other.
         """
-        held_out = None
+        validation = None
         if X_val is not None or y_val is not None:
             if X_val is None:
                 raise IncompatibleError("y_val is provided, but X_val was not provided")
@@ -152,10 +158,10 @@ class BaseHistGradientBoosting(TreeEstimator):
                     "X_val and y_val are passed to fit while at the same time early_stopping is "
                     "False: set it to True or 'auto'"
                 )
-            held_out = open_rows(X_val, y_val, sample_weight_val, argument="X_val")
-            if y_val is None and held_out.dataset is None:
+            validation = open_rows(X_val, y_val, sample_weight_val, argument="X_val")
+            if y_val is None and validation.dataset is None:
                 raise IncompatibleError("X_val is provided, but y_val was not provided")
-        make_solver = partial(self._make_solver, held_out)
+        make_solver = partial(self._make_solver, validation)
         state, _ = self._grow(X, y, sample_weight, make_solver)
         self.n_trees_per_iteration_, self._curve = len(state.baseline), state.curve
         curve = -state.curve if self.do_early_stopping_ else np.empty((0, 2))
@@ -166,58 +172,60 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _make_solver(
         self,
-        held_out: Rows | None,
-        survey: Survey,
-        first: Ensemble,
+        validation: Rows | None,
+        summary: DataSummary,
+        initial: Ensemble,
         seed: int,
         helpers: HelperThreads,
     ) -> EnsembleSolver:
-        encoder, mean = self._encode(survey)
-        binner, loss, n_rows, share = first.binner, self._find_loss(), survey.n_rows, 0.0
+        encoder, mean = self._encode(summary)
+        binner, loss, n_rows, fraction = initial.binner, self._get_loss(), summary.n_rows, 0.0
         stops: Any = self.early_stopping
-        stops = self.do_early_stopping_ = n_rows > _EARLY_ROWS if stops == "auto" else bool(stops)
-        if stops and held_out is None and self.validation_fraction is not None:
-            share = _exact_share(n_rows, self.validation_fraction, seed)
+        stops = self.do_early_stopping_ = (
+            n_rows > _AUTO_EARLY_STOPPING_ROWS if stops == "auto" else bool(stops)
+        )
+        if stops and validation is None and self.validation_fraction is not None:
+            fraction = _compute_exact_fraction(n_rows, self.validation_fraction, seed)
         blocks = tuple[Block, ...]()
-        if stops and held_out is not None:
-            blocks = self._open_held_out(held_out, binner, encoder, survey)
+        if stops and validation is not None:
+            blocks = self._load_validation_set(validation, binner, encoder, summary)
         objective = Objective(
             loss,
-            first.baseline if len(first.trees) else round_off(loss.best_constant(mean)),
+            initial.baseline if len(initial.trees) else round_mantissa(loss.best_constant(mean)),
             binner.n_narrow,
             self.subsample,
             seed,
-            has_copy=n_rows * binner.width <= _COPIED_BYTES,
+            has_column_major_copy=n_rows * binner.width <= _MAX_COPY_BYTES,
         )
-        largest_step = math.inf if self._link == "identity" else _LARGEST_STEP
+        max_step = math.inf if self._link == "identity" else _MAX_STEP
         parameters = self._tree_parameters(
             binner,
             loss.n_outputs,
-            min_curvature=1e-3,
-            penalty=self.l2_regularization,
+            min_hessian_to_split=1e-3,
+            l2_regularization=self.l2_regularization,
             learning_rate=self.learning_rate,
-            largest_value=largest_step / self.learning_rate,
-            share_of_columns=self.max_features,
-            groups=self._find_groups(binner),
+            max_leaf_value=max_step / self.learning_rate,
+            feature_fraction=self.max_features,
+            interaction_groups=self._get_interaction_groups(binner),
         )
         return EnsembleSolver(
             objective,
             parameters,
             encoder,
-            KeepRows(GrowingRows, survey.row_chunks, share, seed),
+            InitBlockState(TreeBlockState, summary.row_chunks, fraction, seed),
             helpers,
             self.max_iter,
-            first.trees,
-            getattr(self, "_curve", np.empty((0, 2))),  # a loaded model has none
+            initial.trees,
+            getattr(self, "_curve", np.empty((0, 2))),  # A model loaded from disk has no curve.
             patience=self.n_iter_no_change if stops else 0,
             tol=self.tol,
-            held_out=blocks,
+            validation_blocks=blocks,
         )
 
-    def _open_held_out(
-        self, rows: Rows, binner: Binner, encoder: TargetEncoder, survey: Survey
+    def _load_validation_set(
+        self, rows: Rows, binner: Binner, encoder: TargetEncoder, summary: DataSummary
     ) -> tuple[Block, ...]:
-        """Load the rows beside X, of which only the bins are kept."""
+        """Load and check the validation set, keeping only the binned form of its features."""
         rows.refuse_pinned("X_val")
         try:
             rows = self._open_rows(rows.X, rows.y, rows.sample_weight)
@@ -225,37 +233,39 @@ class BaseHistGradientBoosting(TreeEstimator):
             self._check_width(len(raw.feature_names))
         except DataError as error:
             remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
-            raise DataError(f"X_val does not fit to X: {error}. {remedy}") from error
+            raise DataError(f"X_val does not match X: {error}. {remedy}") from error
         source = bin_source(raw, binner)
         blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
-        found = reduce(add, map(SurveyQuery(self._target_kind, source.feature_names), blocks))
-        if found.weight <= 0.0:
+        val_summary = reduce(
+            add, map(DataSummaryQuery(self._target_kind, source.feature_names), blocks)
+        )
+        if val_summary.weight <= 0.0:
             raise DataError("sample_weight_val is zero in every row: give some a positive weight")
-        if unknown := sorted({*found.classes.tolist()} - {*survey.classes.tolist()}):
+        if unknown := sorted({*val_summary.classes.tolist()} - {*summary.classes.tolist()}):
             raise DataError(
-                f"y_val has the classes {unknown}, which y does not have: add such rows to X and "
-                "y, or leave them out of X_val and y_val"
+                f"y_val has the classes {unknown}, which do not occur in y: add samples of these "
+                "classes to X and y, or remove them from X_val and y_val"
             )
-        self._check_target(found)
-        # Held-out rows count without class weights, as in scikit-learn.
+        self._check_target(val_summary)
+        # As in scikit-learn, class weights are not applied to the validation set.
         encoder = replace(encoder, class_weight=None)
-        keep = KeepRows(GrowingRows, source.row_chunks, 1.0, 0)
-        return tuple(block.after([encoder, keep]) for block in blocks)
+        init_step = InitBlockState(TreeBlockState, source.row_chunks, 1.0, 0)
+        return tuple(block.after([encoder, init_step]) for block in blocks)
 
-    def _find_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
-        """Return `interaction_cst` with the places of columns among the bins."""
+    def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
+        """Return `interaction_cst` as sets of feature indices in the binner's feature order."""
         given, n_columns = self.interaction_cst, len(binner.columns)
         if given is None:
             return ()
         if isinstance(given, str):
             given = combinations(range(n_columns), 2 if given == "pairwise" else 1)
-        places = {int(column): place for place, column in enumerate(binner.columns)}
+        positions = {int(column): position for position, column in enumerate(binner.columns)}
         try:
-            groups = [frozenset(places[column] for column in group) for group in given]
+            groups = [frozenset(positions[column] for column in group) for group in given]
         except (LookupError, TypeError):
-            wanted = f"a list of groups of column numbers from 0 to {n_columns - 1}"
+            wanted = f"a list of groups of feature indices from 0 to {n_columns - 1}"
             raise wrong_argument(self, "interaction_cst", wanted) from None
-        rest = frozenset(places.values()).difference(*groups)
+        rest = frozenset(positions.values()).difference(*groups)
         return (*groups, rest) if rest else tuple(groups)
 
     def _check_arguments(self) -> None:
@@ -271,48 +281,51 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _map_stages(
         self, X: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
     ) -> Iterator[Any]:
-        """Yield a function of the scores after each iteration; all are computed together."""
+        """Yield a function of the raw predictions after each iteration, computed in one pass."""
         apply = partial(_apply_to_stages, function, self._ensemble)
-        found = self._map_rows(apply, X, dtype, self.n_iter_ * max(width, 1))
+        stages = self._map_rows(apply, X, dtype, self.n_iter_ * max(width, 1))
         for i in range(self.n_iter_):
-            yield found[:, i * width : (i + 1) * width] if width else found[:, i]
+            yield stages[:, i * width : (i + 1) * width] if width else stages[:, i]
 
-    def _find_loss(self) -> Any:
-        """Return the loss that trees lower; a classifier has its `classes_` by then."""
+    def _get_loss(self) -> Any:
+        """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
         raise NotImplementedError
 
 
-def _exact_share(n_rows: int, wanted: float, seed: int) -> float:
-    """Return the share by which `count_draws` draws a share or number of the rows."""
-    share = wanted if wanted < 1.0 else wanted / n_rows
-    n_ranked = min(n_rows, _RANKED_ROWS)
-    n_drawn = math.ceil(share * n_ranked)
+def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
+    """Return the fraction for which `count_draws` yields the requested validation set size.
+
+    ``wanted`` is either a fraction or a number of samples.
+    """
+    fraction = wanted if wanted < 1.0 else wanted / n_rows
+    n_ranked = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
+    n_drawn = math.ceil(fraction * n_ranked)
     if n_drawn >= n_ranked:
         raise DataError(
-            f"validation_fraction={wanted:g} leaves no rows to grow trees from, as there are "
-            f"{n_rows}: give more rows or a smaller fraction, or set early_stopping=False"
+            f"validation_fraction={wanted:g} leaves no rows for training, as there are only "
+            f"{n_rows}: use more rows or a smaller fraction, or set early_stopping=False"
         )
     ranks = np.sort(rank_rows(np.arange(n_ranked), seed)).astype(np.float64)
     return float(ranks[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
 
 
 def _apply_to_stages(function: Callable[[Array], Any], ensemble: Ensemble, X: Any) -> NDArray[Any]:
-    """Apply a function to the scores after each iteration, shape (n, iterations * width)."""
+    """Apply a function to the raw predictions of each stage, shape (n, iterations * width)."""
     bins, n_outputs = ensemble.binner(X), len(ensemble.baseline)
-    scores, found = np.repeat(ensemble.baseline[:, None], len(bins), axis=1), []
+    raw_predictions, stages = np.repeat(ensemble.baseline[:, None], len(bins), axis=1), []
     for first in range(0, len(ensemble.trees), n_outputs):
-        own = ensemble.trees.take(first, first + n_outputs)
-        own.add_predictions(bins, ensemble.binner.n_narrow, scores)
-        found.append(np.array(function(scores.T)).reshape(len(bins), -1))
-    return np.hstack(found)
+        stage_trees = ensemble.trees.take(first, first + n_outputs)
+        stage_trees.add_predictions(bins, ensemble.binner.n_narrow, raw_predictions)
+        stages.append(np.array(function(raw_predictions.T)).reshape(len(bins), -1))
+    return np.hstack(stages)
 
 
 @with_parameters
 class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
-    """Boosted trees that tell classes apart.
+    """Histogram-based gradient boosting for classification.
 
-    Each tree lowers the log loss of those before it. The same rows, arguments and seed give the
-    same trees on any number of workers.
+    Each tree reduces the log loss of the trees before it. Training is deterministic: the same data,
+    parameters and seed give the same trees on any number of workers.
 
     Parameters
     ----------
@@ -322,9 +335,10 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     --------
     >>> from dask_dml.ensemble import HistGradientBoostingClassifier
     >>> X = [[x] for x in range(100)]
-    >>> model = HistGradientBoostingClassifier().fit(X, [x[0] > 50 for x in X])
-    >>> model.predict([[10], [90]])
-    array([False,  True])
+    >>> y = [x > 50 for x in range(100)]
+    >>> model = HistGradientBoostingClassifier(max_iter=20).fit(X, y)
+    >>> model.predict([[10], [90]]).tolist()
+    [False, True]
     """
 
     loss: Literal["log_loss"] = field(default="log_loss", kw_only=False)
@@ -335,14 +349,14 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     def _link(self) -> Link:
         return "logit"
 
-    def _find_loss(self) -> Any:
+    def _get_loss(self) -> Any:
         n_classes = len(self.classes_)
         return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
 
     def decision_function(self, X: Any) -> Any:
-        """Return the scores of rows (n,), or (n, K) for K > 2 classes."""
+        """Return the raw predictions, of shape (n,), or (n, K) for K > 2 classes."""
         check_is_fitted(self)
-        return self._map_scores(X, *self._decisions())
+        return self._map_raw_predictions(X, *self._decisions())
 
     def _decisions(self) -> tuple[Callable[[Array], Any], Any, int]:
         if len(self.classes_) <= 2:
@@ -362,42 +376,43 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
 @with_parameters
 class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
-    """Boosted trees that predict numbers.
+    """Histogram-based gradient boosting for regression.
 
-    Each tree lowers the loss of those before it. The same rows, arguments and seed give the same
-    trees on any number of workers.
+    Each tree reduces the loss of the trees before it. Training is deterministic: the same data,
+    parameters and seed give the same trees on any number of workers.
 
     Parameters
     ----------
     loss : {"squared_error", "absolute_error", "poisson", "gamma", "quantile"}
-        "poisson" and "gamma" are half the deviances of these distributions, and predictions are
-        exponentials of the trees' sums.
+        "poisson" and "gamma" are half the deviance of those distributions. They use a log link, so
+        the prediction is the exponential of the sum of the trees.
     quantile : float or None
-        Level that ``loss="quantile"`` predicts, between 0 and 1; other losses do not use it.
+        Quantile to predict if ``loss="quantile"``, between 0 and 1. Other losses ignore it.
 
     Examples
     --------
     >>> from dask_dml.ensemble import HistGradientBoostingRegressor
     >>> X = [[x] for x in range(100)]
-    >>> model = HistGradientBoostingRegressor("absolute_error").fit(X, [x[0] > 50 for x in X])
-    >>> model.predict([[10], [90]]).round(2)
-    array([0., 1.])
+    >>> y = [1.0 if x < 50 else 3.0 for x in range(100)]
+    >>> model = HistGradientBoostingRegressor(max_iter=20, learning_rate=0.5).fit(X, y)
+    >>> model.predict([[10], [90]]).round(2).tolist()
+    [1.0, 3.0]
     """
 
     loss: Literal["squared_error", "absolute_error", "poisson", "gamma", "quantile"] = field(
         default="squared_error", kw_only=False
     )
-    quantile: InnerShare | None = None
+    quantile: OpenFraction | None = None
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         if self.loss == "quantile" and self.quantile is None:
             raise IncompatibleError(
-                f"{type(self).__name__}(loss='quantile') needs a quantile between 0 and 1, and "
+                f"{type(self).__name__}(loss='quantile') needs a quantile between 0 and 1, but "
                 "quantile is None: set quantile=0.5 for the median"
             )
 
-    def _find_loss(self) -> Any:
+    def _get_loss(self) -> Any:
         if self.loss == "quantile":
             level = float(self.quantile or 0.0)
             return PinballLoss(-level, 1.0 - level)
@@ -408,11 +423,11 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
             "gamma": GammaLoss(),
         }[self.loss]
 
-    def _check_target(self, survey: Survey) -> None:
-        super()._check_target(survey)
-        loss = self._find_loss()
+    def _check_target(self, summary: DataSummary) -> None:
+        super()._check_target(summary)
+        loss = self._get_loss()
         if isinstance(loss, DevianceLoss) and loss.is_log:
-            survey.check_mean_target(f"{type(self).__name__}(loss={self.loss!r})", loss.power)
+            summary.check_mean_target(f"{type(self).__name__}(loss={self.loss!r})", loss.power)
 
     @property
     def _link(self) -> Link:

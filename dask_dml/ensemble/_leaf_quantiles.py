@@ -1,8 +1,9 @@
-"""Weighted quantiles of the residuals in leaves, by two histograms of their digits.
+"""Weighted quantiles of the residuals in each leaf, computed by a two-pass radix selection.
 
-A residual becomes a whole number with two digits of ten bits, which keep the order and 12
-significant bits. The first histogram tells the upper digit of the quantile, and the second one the
-lower digit among the rows that have this upper one.
+Each residual is mapped to a 20-bit integer that preserves the order and 12 significant bits, and
+that integer is split into two 10-bit digits. A histogram of the upper digits gives the upper digit
+of the quantile. A second histogram, restricted to the samples with that upper digit, gives the
+lower digit.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from dask_dml._utils.typing import Array
 
 _DIGIT_BITS, _DROPPED_BITS = 10, 12
 _ZERO = 1 << (2 * _DIGIT_BITS - 1)  # rank of a residual of 0
-# First and last bin of a digit; see `Binner`. Bin 0 is for rows that no longer count.
+# Histogram offsets, as in `Binner.offsets`, for one digit. Bin 0 collects the excluded samples.
 OFFSETS = np.array([0, 1 + (1 << _DIGIT_BITS)])
 
 
 def rank_residuals(residuals: Array) -> NDArray[np.int32]:
-    """Return numbers of 20 bits in the order of the residuals."""
-    with np.errstate(over="ignore"):  # infinity has a rank too
+    """Map residuals to 20-bit integers that sort in the same order."""
+    with np.errstate(over="ignore"):  # Overflow is harmless, as infinity has a rank too.
         bits = residuals.astype(np.float32).view(np.int32)
     size = ((bits & 0x7FFFFFFF) + (1 << (_DROPPED_BITS - 1))) >> _DROPPED_BITS
     return np.where(bits < 0, _ZERO - size, _ZERO + size)
@@ -31,42 +32,45 @@ def rank_residuals(residuals: Array) -> NDArray[np.int32]:
 def bin_digits(
     ranks: NDArray[np.int32], upper: NDArray[np.int64] | None = None
 ) -> NDArray[np.uint8]:
-    """Return the bins of the upper digits, or of the lower ones of rows with these upper ones.
+    """Bin the ranks by their upper digit or, if ``upper`` is given, by their lower digit.
 
-    The shape is (n, 2), for a column of two bytes; see `kernels`.
+    In the second case, samples whose upper digit differs from ``upper`` go to bin 0. The result has
+    shape (n, 2), which is the layout of one wide feature; see `_kernels`.
     """
-    found = 1 + (ranks >> _DIGIT_BITS)
+    bins = 1 + (ranks >> _DIGIT_BITS)
     if upper is not None:
         lower = 1 + (ranks & ((1 << _DIGIT_BITS) - 1))
-        found = np.where(found == 1 + upper, lower, 0)
-    return found.astype("<u2").view(np.uint8).reshape(-1, 2)
+        bins = np.where(bins == 1 + upper, lower, 0)
+    return bins.astype("<u2").view(np.uint8).reshape(-1, 2)
 
 
 class QuantileSearch:
-    """Finds the quantile at a ``level`` from 0 to 1 for each of some leaves, given by number.
+    """Computes the ``level`` quantile, between 0 and 1, of the residuals in each given leaf.
 
-    `narrow` takes the weight of the rows in each bin, shape (leaves, bins), first for the upper
-    digits and then for the lower ones. Then ``values`` has the quantiles, shape (leaves,).
+    Call `narrow` twice with the total sample weight per bin, shape (leaves, bins): first for the
+    upper digits, then for the lower digits. After that, ``values`` holds the quantiles, shape
+    (leaves,).
     """
 
     def __init__(self, level: float, leaves: Sequence[int]) -> None:
         self._level, self.leaves = level, tuple(leaves)
         self.upper = np.empty(0, np.int64)
-        self._missing = np.empty(0)  # weight up to the quantile, less that of smaller upper digits
+        # Cumulative weight at the quantile, minus the weight of all smaller upper digits.
+        self._remaining_weight = np.empty(0)
         self.values: Array | None = None
 
     def narrow(self, weight: NDArray[np.int64]) -> None:
-        """Take the next histograms."""
+        """Determine the next digit of each quantile from that digit's histograms."""
         weight = weight[:, 1:]
         total = weight.cumsum(axis=1)
         if not len(self.upper):
-            self._missing = np.maximum(self._level * total[:, -1], 1.0)
-        digits = (total >= self._missing[:, None]).argmax(axis=1)
+            self._remaining_weight = np.maximum(self._level * total[:, -1], 1.0)
+        digits = (total >= self._remaining_weight[:, None]).argmax(axis=1)
         if not len(self.upper):
             self.upper, every = digits, np.arange(len(digits))
-            self._missing -= (total - weight)[every, digits]
+            self._remaining_weight -= (total - weight)[every, digits]
             return
         ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
         sizes = (np.abs(ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
-        # A leaf without weight, which only a root can be, leaves its rows as they are.
+        # A leaf with zero weight, which can only be the root, gets the value 0.
         self.values = np.where(total[:, -1] > 0, np.sign(ranks) * sizes.astype(np.float64), 0.0)

@@ -1,4 +1,4 @@
-"""Finished trees as ONNX files, by which programs in other languages predict."""
+"""Export of fitted trees to ONNX, for prediction from other languages and runtimes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._predictor import Ensemble, Link, Trees
 
 _TREES = "ai.onnx.ml"
-# The oldest versions that have what is needed, so that older programs read the files too.
+# We target the oldest versions with the operators we need, so older runtimes can load the file.
 _IR_VERSION, _VERSIONS = 8, {"": 13, _TREES: 4}
 
 
@@ -25,9 +25,9 @@ def write_onnx(
     link: Link,
     classes: NDArray[Any] | None,
     feature_names: Sequence[str],
-    levels: Mapping[int, Sequence[str]],
+    categories: Mapping[int, Sequence[str]],
 ) -> None:
-    """Write an ensemble and its link to a file; see `TreeEstimator.to_onnx`."""
+    """Write an ensemble and its link function to an ONNX file; see `TreeEstimator.to_onnx`."""
     try:
         from onnx import TensorProto, helper, numpy_helper
     except ModuleNotFoundError as error:
@@ -50,25 +50,26 @@ def write_onnx(
         return name
 
     binner, baseline = ensemble.binner, ensemble.baseline
-    is_category, features, places = binner.is_category > 0, "X", binner.columns
+    is_category, features, positions = binner.is_category > 0, "X", binner.columns
     if is_category.any():
-        # Trees take the bins of categories, which follow the numbers, and these as they are.
+        # The trees' input is the numeric features, unchanged, followed by the bin indices of the
+        # categorical features.
         numbers = constant("numbers_at", binner.columns[~is_category])
         parts = [add("Gather", ["X", numbers], "numbers", axis=1)]
-        for place in np.flatnonzero(is_category):
-            start, name = binner.starts[place], f"categories_{binner.columns[place]}"
-            known = binner.edges[start : start + binner.sizes[place] - 1]
-            column = constant(f"{name}_at", binner.columns[place : place + 1])
+        for position in np.flatnonzero(is_category):
+            start, name = binner.starts[position], f"categories_{binner.columns[position]}"
+            known = binner.edges[start : start + binner.sizes[position] - 1]
+            column = constant(f"{name}_at", binner.columns[position : position + 1])
             bins = {"keys_tensor": known, "values_tensor": np.arange(1.0, len(known) + 1)}
             column = add("Gather", ["X", column], name, axis=1)
             encoded = f"{name}_bins"
             parts.append(add("LabelEncoder", [column], encoded, **bins, default_tensor=np.zeros(1)))
         features = add("Concat", parts, "features", axis=1)
-        places = np.argsort(np.argsort(is_category, kind="stable"))
-    # The first of two classes has the score 0.
+        positions = np.argsort(np.argsort(is_category, kind="stable"))
+    # For a binary logit, we prepend a constant 0 for the first class, so that softmax applies.
     n_before = int(link == "logit" and len(baseline) == 1)
     baseline = np.append(np.zeros(n_before), baseline)
-    fields = _describe_nodes(ensemble.trees, binner, places, n_before)
+    fields = _describe_nodes(ensemble.trees, binner, positions, n_before)
     fields |= {"n_targets": len(baseline), "base_values_as_tensor": baseline}
     scores = add("TreeEnsembleRegressor", [features], "scores", **fields)
     if classes is None:
@@ -80,7 +81,7 @@ def write_onnx(
         names = constant("classes", classes.astype(object) if is_text else classes)
         kind = constants[-1].data_type
         if link == "logit":
-            chances = add("Softmax", [scores], "probabilities", axis=1)
+            probabilities = add("Softmax", [scores], "probabilities", axis=1)
         else:
             if len(baseline) == 1:
                 others = add("Sub", [constant("one", np.ones(1, np.float32)), scores], "others")
@@ -88,12 +89,12 @@ def write_onnx(
             limits = [constant(f"limit{x}", np.array(x, np.float32)) for x in (1e-30, 1.0)]
             scores = add("Clip", [scores, *limits], "votes")
             total = add("ReduceSum", [scores, constant("columns", np.array([1]))], "total")
-            chances = add("Div", [scores, total], "probabilities")
+            probabilities = add("Div", [scores, total], "probabilities")
         best = add("ArgMax", [scores], "best", axis=1, keepdims=0)
         labels, shape = add("Gather", [names, best], "labels"), [None, max(len(classes), 2)]
         outputs = [
             helper.make_tensor_value_info(labels, kind, [None]),
-            helper.make_tensor_value_info(chances, TensorProto.FLOAT, shape),
+            helper.make_tensor_value_info(probabilities, TensorProto.FLOAT, shape),
         ]
     X = helper.make_tensor_value_info("X", TensorProto.DOUBLE, [None, len(binner.columns)])
     model = helper.make_model(
@@ -102,14 +103,14 @@ def write_onnx(
         ir_version=_IR_VERSION,
         opset_imports=[helper.make_opsetid(*version) for version in _VERSIONS.items()],
     )
-    named = {feature_names[column]: [*names] for column, names in levels.items()}
+    named = {feature_names[column]: [*names] for column, names in categories.items()}
     properties = {"feature_names": json.dumps([*feature_names]), "levels": json.dumps(named)}
     helper.set_model_props(model, properties)
     Path(path).write_bytes(model.SerializeToString())
 
 
 class _Node(NamedTuple):
-    """A node of a tree, with the names of the format."""
+    """A tree node, with fields named after the ``nodes_*`` attributes in ONNX."""
 
     treeids: int
     nodeids: int
@@ -122,42 +123,43 @@ class _Node(NamedTuple):
 
 
 def _describe_nodes(
-    trees: Trees, binner: Binner, places: NDArray[np.int64], n_before: int
+    trees: Trees, binner: Binner, positions: NDArray[np.int64], n_before: int
 ) -> dict[str, Any]:
-    """Return the fields of all nodes and leaves.
+    """Return the ONNX attributes that describe all nodes and leaves.
 
-    ``places`` has the feature of each column, and ``n_before`` outputs precede those of the trees.
-    Many programs only know splits at a threshold. So a set of bins becomes a chain of such nodes,
-    one for each range of neighbours, which lead to the same two children.
+    ``positions`` maps each feature of the binner to its index in the operator's input. ``n_before``
+    is the number of outputs that precede the trees' own. Many runtimes support only threshold
+    splits, so a categorical split becomes a chain of threshold nodes. The chain has one node per
+    run of consecutive bins that go the same way, and all its nodes lead to the same two children.
     """
     nodes, ends = list[_Node](), [*trees.roots[1:, 0].tolist(), len(trees.columns)]
     lefts = trees.children.tolist()
     for t, (root, end) in enumerate(zip(trees.roots[:, 0].tolist(), ends, strict=True)):
-        # The further nodes of chains follow those that the tree has anyway.
-        own, further = list[_Node](), list[_Node]()
+        # The extra nodes of the chains are numbered after the tree's original nodes.
+        original, extra = list[_Node](), list[_Node]()
         for node in range(root, end):
             if lefts[node] == node:
-                own.append(_Node(t, node - root, "LEAF"))
+                original.append(_Node(t, node - root, "LEAF"))
                 continue
-            thresholds, go_left, missing_left = _find_ranges(trees, binner, node)
-            feature, number = int(places[trees.columns[node]]), node - root
+            thresholds, go_left, missing_left = _split_into_ranges(trees, binner, node)
+            feature, number = int(positions[trees.columns[node]]), node - root
             *targets, last = (lefts[node] - root + 1 - goes_left for goes_left in go_left)
             for k, (threshold, target) in enumerate(zip(thresholds, targets, strict=True)):
-                follower = end - root + len(further) + (k > 0)
+                follower = end - root + len(extra) + (k > 0)
                 below = last if k + 1 == len(thresholds) else follower
                 takes_missing = int(go_left[k] == missing_left)
-                made = _Node(
+                branch = _Node(
                     t, number, "BRANCH_LEQ", feature, threshold, target, below, takes_missing
                 )
-                (further if k else own).append(made)
+                (extra if k else original).append(branch)
                 number = follower
-        nodes += own + further
+        nodes += original + extra
     fields = zip(_Node._fields, zip(*nodes, strict=True), strict=True)
-    found: dict[str, Any] = {f"nodes_{name}": values for name, values in fields}
-    found["nodes_values_as_tensor"] = np.array(found.pop("nodes_values"))
+    attributes: dict[str, Any] = {f"nodes_{name}": values for name, values in fields}
+    attributes["nodes_values_as_tensor"] = np.array(attributes.pop("nodes_values"))
     leaves = np.flatnonzero(trees.children == np.arange(len(lefts)))
     numbers = np.searchsorted(trees.roots[:, 0], leaves, side="right") - 1
-    return found | {
+    return attributes | {
         "target_treeids": numbers.tolist(),
         "target_nodeids": (leaves - trees.roots[numbers, 0]).tolist(),
         "target_ids": (trees.roots[numbers, 1] + n_before).tolist(),
@@ -165,21 +167,24 @@ def _describe_nodes(
     }
 
 
-def _find_ranges(trees: Trees, binner: Binner, node: int) -> tuple[list[float], list[int], int]:
-    """Return the ends of ranges whose values go the same way, and which ranges go left.
+def _split_into_ranges(
+    trees: Trees, binner: Binner, node: int
+) -> tuple[list[float], list[int], int]:
+    """Decompose a split into ranges of values that go to the same child.
 
-    The last range has no end. The last number says whether missing values go left.
+    Returns the upper threshold of every range except the last, whether each range goes left, and
+    whether missing values go left.
     """
     column, first = trees.columns[node], trees.rules[node]
     words = trees.words[first : first + -(-binner.sizes[column] // 64)]
     go_left = np.unpackbits(words.view(np.uint8), bitorder="little")[: binner.sizes[column]]
     missing_left = int(go_left[0])
-    if binner.is_category[column]:  # bins are the values
+    if binner.is_category[column]:  # The trees receive bin indices for these features.
         last = np.flatnonzero(go_left[1:] != go_left[:-1])
         return last.astype(float).tolist(), go_left[[*last, -1]].tolist(), missing_left
     go_left = go_left[1:]
     last = np.flatnonzero(go_left[1:] != go_left[:-1])
-    if not len(last):  # the split is between missing and other values
+    if not len(last):  # The split separates missing values from all others.
         return [np.inf], [1 - missing_left, missing_left], missing_left
     thresholds = binner.edges[binner.starts[column] + last].tolist()
     return thresholds, go_left[[*last, -1]].tolist(), missing_left

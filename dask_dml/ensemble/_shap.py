@@ -1,4 +1,4 @@
-"""Explanations of finished trees: importances and Shapley values of the columns."""
+"""Feature importances and SHAP values of fitted trees."""
 
 from __future__ import annotations
 
@@ -10,47 +10,53 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
 
 
-def measure_importances(ensemble: Ensemble) -> Array:
-    """Return the share of each column in the gains of all splits, shape (p,)."""
+def compute_feature_importances(ensemble: Ensemble) -> Array:
+    """Return each feature's fraction of the total gain of all splits, shape (p,)."""
     trees, columns = ensemble.trees, ensemble.binner.columns
     gains = np.bincount(columns[trees.columns], trees.gains, len(columns))
     total = gains.sum()
     return gains / (total if total > 0.0 else 1.0)
 
 
-def find_expected_scores(ensemble: Ensemble) -> Array:
-    """Return the mean scores of the rows that the trees were grown on, shape (K,)."""
+def compute_expected_value(ensemble: Ensemble) -> Array:
+    """Return the mean raw prediction over the samples the trees were grown on, shape (K,)."""
     trees = ensemble.trees
     roots, outputs = trees.roots.T
     is_leaf = trees.children == np.arange(len(trees.children))
     sums = np.add.reduceat(np.where(is_leaf, trees.weights * trees.values, 0.0), roots)
-    means = sums / np.maximum(trees.weights[roots], 1.0)  # a small table may have no row drawn
+    # On a very small dataset, a tree's bootstrap sample may be empty.
+    means = sums / np.maximum(trees.weights[roots], 1.0)
     return ensemble.baseline + np.bincount(outputs, means, len(ensemble.baseline))
 
 
-def find_shapley_values(ensemble: Ensemble, X: Any) -> Array:
-    """Return by how much each column moves the scores of rows, shape (n, p, K).
+def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
+    """Return each feature's contribution to the raw predictions, shape (n, p, K).
+
+    These are the TreeSHAP values of Lundberg et al., computed here by Gauss-Legendre quadrature.
 
     References
     ----------
     Lundberg et al. 2020, "From local explanations to global understanding with explainable AI for
-    trees", whose values these are. They are computed by quadrature.
+    trees".
     """
     from dask_dml._matrix.kernels.simd import LANES
-    from dask_dml.ensemble._kernels.shapley import add_shapley_values, follow_columns
+    from dask_dml.ensemble._kernels.shapley import add_shap_values, trace_feature_paths
 
     trees, binner, n_nodes = ensemble.trees, ensemble.binner, len(ensemble.trees.columns)
-    above, shares = np.empty(n_nodes, np.int64), np.empty(n_nodes)
+    above, fractions = np.empty(n_nodes, np.int64), np.empty(n_nodes)
     counts = np.empty(n_nodes, np.int64)
-    follow_columns(trees.roots, trees.columns, trees.children, trees.weights, above, shares, counts)
-    # n points are exact for polynomials of degree 2 n - 1, and the degree is below the count.
+    trace_feature_paths(
+        trees.roots, trees.columns, trees.children, trees.weights, above, fractions, counts
+    )
+    # Quadrature with n points is exact up to degree 2 n - 1. The degree of our integrand is less
+    # than the number of distinct features on the path.
     n_points = max(-(-int(counts.max(initial=0)) // (2 * LANES)), 1) * LANES
-    places, weights = np.polynomial.legendre.leggauss(n_points)
-    points = np.stack([0.5 + 0.5 * places, 0.5 * weights])
-    found = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
+    abscissas, weights = np.polynomial.legendre.leggauss(n_points)
+    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])
+    shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner(X)
     nodes = trees.roots, trees.columns, trees.rules, trees.children, trees.words, trees.values
     for first in range(0, n_points, LANES):
-        own = np.ascontiguousarray(points[:, first : first + LANES])
-        add_shapley_values(bins, binner.n_narrow, *nodes, above, shares, own, found)
-    return found[:, np.argsort(binner.columns)]
+        batch = np.ascontiguousarray(points[:, first : first + LANES])
+        add_shap_values(bins, binner.n_narrow, *nodes, above, fractions, batch, shap_values)
+    return shap_values[:, np.argsort(binner.columns)]

@@ -1,7 +1,7 @@
-"""Documents of every container, and the blocks of features that are made of them.
+"""Input handling for text documents, and lazy encoding of documents into blocks of features.
 
-Lazy documents become a `FrameEncoding` with one column. Functions that encode them are sent to the
-workers once: a vocabulary may have millions of words.
+Lazy documents are wrapped in a `FrameEncoding` with one column. The function that encodes them is
+sent to the workers only once, since a vocabulary may contain millions of words.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dask.delayed import delayed
 from dask_dml._data.dask_collections import (
     EncodedRows,
     FrameEncoding,
-    compose_forms,
+    compose_converters,
     is_dask_frame,
     known_lengths,
     unchanged,
@@ -32,13 +32,14 @@ from dask_dml._data.dask_collections import (
 from dask_dml._data.dtypes import is_missing_value, value_type
 from dask_dml.errors import DataError
 
-Form = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 
 def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[Any]:
-    """Open documents of some types: lazy ones as a table with one column, others as a list.
+    """Return lazy documents as a table with one column, and in-memory documents as a list.
 
-    DataError says what to do with a single text, several columns, and values that are no text.
+    ``kinds`` are the accepted types of a document. Raises DataError for a single string, for
+    several columns, and for values that are not text.
     """
     if isinstance(X, FrameEncoding):
         return X
@@ -49,9 +50,9 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
     lengths, parts = None, None
     if type(X).__module__.startswith("dask.bag"):
         parts = X.to_delayed()
-    elif not (kinds is object and isinstance(X, list | tuple)):  # dicts are documents, not rows
+    elif not (kinds is object and isinstance(X, list | tuple)):  # dicts here are documents
         X = unwrap_array(X, "X")
-        if isinstance(X, EncodedRows) and not X.is_persisted:  # such as imputed text
+        if isinstance(X, EncodedRows) and not X.is_persisted:  # e.g. the output of an imputer
             X = X.to_frame([*X.columns])
         X = _take_column(X)
     if isinstance(X, da.Array):
@@ -81,16 +82,16 @@ def _name(column: Any) -> str:
 
 
 def _take_column(X: Any) -> Any:
-    """Return the only column of a frame or matrix, and other values as they are."""
+    """Return the only column of a DataFrame or 2D array; 1D input is returned unchanged."""
     if getattr(X, "ndim", 1) == 1:
         return X
     if len(X.shape) != 2 or X.shape[1] != 1:
-        found, example = f"shape {X.shape}", ""
-        if hasattr(X, "columns"):  # a lazy frame does not know its shape
-            found = f"{len(X.columns)} columns"
+        actual, example = f"shape {X.shape}", ""
+        if hasattr(X, "columns"):  # a Dask DataFrame does not know its number of rows
+            actual = f"{len(X.columns)} columns"
             example = f", for example X[{X.columns[0]!r}]" if len(X.columns) else ""
         raise DataError(
-            f"Expected a 1-dimensional array of text, got {found}: give one column{example}"
+            f"Expected a 1-dimensional array of text, got {actual}: give one column{example}"
         )
     return X[X.columns[0]] if hasattr(X, "columns") else X[:, 0]
 
@@ -100,40 +101,40 @@ def _as_frame(documents: Any) -> pd.DataFrame:
 
 
 def read_documents(values: Any, kinds: Any = (str, bytes)) -> list[Any]:
-    """Return documents in this process as a list, with "" for missing ones."""
-    found = values.tolist() if hasattr(values, "tolist") else list(values)
-    for row, value in enumerate(found):
+    """Return in-memory documents as a list, with "" in place of missing ones."""
+    documents = values.tolist() if hasattr(values, "tolist") else list(values)
+    for row, value in enumerate(documents):
         if isinstance(value, str):
             continue
         if is_missing_value(value):
-            found[row] = ""
+            documents[row] = ""
         elif not isinstance(value, kinds):
             raise DataError(
                 f"{_name(values)} has {value!r} in row {row}, a {type(value).__name__}, where text "
                 f"is needed: {_ADVICE}"
             )
-    return found
+    return documents
 
 
-def encode_blocks(rows: FrameEncoding | da.Array, form: Form, none: Any) -> Any:
-    """Encode blocks lazily by ``form``; the result of blocks without rows is ``none``."""
-    step: Any = partial(_encode_block, form, none)
-    is_sparse = not isinstance(none, np.ndarray)
+def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: Any) -> Any:
+    """Lazily apply ``converter`` to each block; a block without rows gives ``empty`` instead."""
+    step: Any = partial(_encode_block, converter, empty)
+    is_sparse = not isinstance(empty, np.ndarray)
     if is_sparse:
         step = delayed(pickle.loads, pure=True)(cloudpickle.dumps(step))
     if isinstance(rows, da.Array):
-        chunks = rows.chunks[0], (none.shape[1],)
+        chunks = rows.chunks[0], (empty.shape[1],)
         blocks = rows.rechunk({1: -1})
-        return da.map_blocks(call, step, blocks, dtype=none.dtype, chunks=chunks, meta=none)
+        return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
     if not rows.is_raw:
-        step = compose_forms(rows.form, step)
-    row_nbytes = none.dtype.itemsize * none.shape[1]
+        step = compose_converters(rows.converter, step)
+    row_nbytes = empty.dtype.itemsize * empty.shape[1]
     encoding = FrameEncoding(
-        rows.frame, step, pd.RangeIndex(none.shape[1]), none.dtype, row_nbytes, rows.lengths
+        rows.frame, step, pd.RangeIndex(empty.shape[1]), empty.dtype, row_nbytes, rows.lengths
     )
-    meta = none if is_sparse else None
+    meta = empty if is_sparse else None
     return EncodedRows.of_frame(replace(encoding, meta=meta, is_of_frame=rows.is_of_frame))
 
 
-def _encode_block(form: Form, none: Any, block: Any) -> Any:
-    return form(block) if block.shape[0] else none
+def _encode_block(converter: Converter, empty: Any, block: Any) -> Any:
+    return converter(block) if block.shape[0] else empty

@@ -1,7 +1,7 @@
-"""Embeddings of text by pretrained models, which ONNX Runtime computes.
+"""Text embeddings from pretrained models, computed with ONNX Runtime.
 
-Tasks have the name of a model and not its weights: each worker loads it once. A model uses one
-thread for each task, and so for each thread of a worker.
+Tasks carry the model's name rather than its weights, and each worker loads the model once.
+Inference is single-threaded within a task, so it uses one core per worker thread.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from dask_dml.feature_extraction._documents import encode_blocks, open_documents
 
 Vectors = NDArray[np.float32]
 
-# Names of the model's file in a repository or folder, and the other files that are read.
+# Possible paths of the ONNX file within a repository or folder, and the other files that are read.
 _MODELS = ("onnx/model.onnx", "model.onnx")
 _TOKENIZER = "tokenizer.json"
 _SETTINGS = ("config.json", "tokenizer_config.json", "1_Pooling/config.json")
-# Texts that a model reads at a time. More are not faster on a processor, and take more memory.
-_BATCH = 16
+# Number of texts per inference batch. Larger batches use more memory and are no faster on a CPU.
+_BATCH_SIZE = 16
 
 
 @with_parameters
@@ -53,35 +53,35 @@ class TextEmbedder(  # type: ignore[call-arg]
     BaseEstimator,
     auto_wrap_output_keys=None,
 ):
-    """Turn text into columns that say what it means, by a pretrained model.
+    """Turn text into sentence embeddings with a pretrained model.
 
-    Texts with similar meanings get similar rows, also if they share no word. A row is the mean of
-    the model's vectors for all tokens, or the first vector if the model's settings say so, scaled
-    to length 1. Missing and empty text gets zeros.
+    Texts with similar meanings get similar vectors, even if they have no word in common. Token
+    vectors are mean-pooled, or the first (CLS) vector is used if the model's configuration
+    specifies that, and the result is scaled to unit norm. Missing and empty texts give zeros.
 
-    Lazy text is embedded on the workers, block by block. This takes far longer than to fit a linear
-    model: if the features do not fit into the workers' memory, store them once with
+    Lazy input is embedded on the workers, block by block. Embedding takes far longer than fitting a
+    linear model, so if the features do not fit in the workers' memory, store them once with
     `dask_dml.write_dataset`.
 
     Parameters
     ----------
     model : str or Path
-        Name of a model on the Hugging Face Hub that has an ONNX file, or a folder with such a
-        model, which all workers can read. The default is for English, and takes 90 MB.
+        Name of a model on the Hugging Face Hub that includes an ONNX file, or a folder with such a
+        model that all workers can read. The default is a 90 MB model for English.
     max_tokens : int
-        Longer text is cut after this many tokens, which are words or parts of words, or at the
-        limit of the model.
+        Texts are truncated to this many tokens (words or parts of words), or to the model's own
+        limit if that is lower.
 
     Attributes
     ----------
     revision_ : str
-        Version of the model on the hub, which workers and loaded estimators use too; "" for a
-        folder.
+        Revision of the model on the Hub, or "" for a folder. Workers and reloaded estimators use
+        the same revision.
 
     Notes
     -----
-    Needs ``pip install 'dask-dml[embeddings]'``, also on the workers. A saved estimator has the
-    name and the revision of its model, and not the weights.
+    Requires ``pip install 'dask-dml[embeddings]'``, on the workers too. A saved estimator stores
+    the name and revision of its model, not the weights.
 
     References
     ----------
@@ -100,45 +100,46 @@ class TextEmbedder(  # type: ignore[call-arg]
     max_tokens: Count = 256
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Find the model, and download it if it is not there yet. It learns nothing from X.
+        """Load the model, downloading it if it is not cached. Nothing is learned from X.
 
         Raises
         ------
         ModelError
             If the model cannot be found or read.
         ImportError
-            If the packages of the extra ``embeddings`` are not installed.
+            If the ``embeddings`` extra is not installed.
         """
         check_parameters(self)
         if not isinstance(self.model, str | Path):
             raise wrong_argument(self, "model", "the name of a model or a folder", TypeError)
         open_documents(X)
-        folder = _find_files(str(self.model), "")
+        folder = _fetch_model_files(str(self.model), "")
         self.revision_ = "" if Path(self.model).is_dir() else folder.name
         self._n_features_out = self._load().width
         return self
 
     def transform(self, X: Any) -> Any:
-        """Return the embeddings of text.
+        """Return the embedding of each text.
 
         Parameters
         ----------
-        X : list, array, Series, frame with one column, or dask Bag, array or frame
+        X : list, array, Series, single-column DataFrame, or Dask Bag, array or DataFrame
 
         Returns
         -------
-        float32 array or frame of shape (n, p)
-            Lazy for lazy text. A frame with one column gives a frame, and other text an array.
+        float32 array or DataFrame of shape (n_samples, n_features_out)
+            The result is lazy if X is. A single-column DataFrame gives a DataFrame, and any other
+            input gives an array.
         """
         check_is_fitted(self)
         documents = open_documents(X)
         if isinstance(documents, FrameEncoding):
-            none = np.empty((0, self._n_features_out), np.float32)
-            found: Any = encode_blocks(documents, self._embed_partition, none)
+            empty = np.empty((0, self._n_features_out), np.float32)
+            embeddings: Any = encode_blocks(documents, self._embed_partition, empty)
         else:
-            found = self._load().embed(documents, n_cores())
+            embeddings = self._load().embed(documents, n_cores())
         is_table = len(getattr(X, "shape", ())) == 2
-        return in_container(found, X if is_table else None, self)
+        return in_container(embeddings, X if is_table else None, self)
 
     def _load(self) -> Model:
         with _loading:  # otherwise each thread of a worker would load it
@@ -155,12 +156,13 @@ class TextEmbedder(  # type: ignore[call-arg]
         return vars(self) | {"model": str(self.model)}
 
 
-# scikit-learn would also wrap both methods, and compute lazy rows.
+# This enables `set_output` without scikit-learn's wrappers around `transform` and `fit_transform`,
+# which would compute lazy results.
 TextEmbedder._sklearn_auto_wrap_output_keys = {"transform"}
 
 
 class Model:
-    """A pretrained model of text in this process; ``width`` is the length of its vectors."""
+    """A pretrained text model loaded in this process; ``width`` is its embedding dimension."""
 
     def __init__(self, folder: Path, max_tokens: int) -> None:
         from onnxruntime import InferenceSession, SessionOptions
@@ -184,37 +186,41 @@ class Model:
         self.width = self._run([self._tokenizer.encode("a").ids]).shape[1]
 
     def embed(self, texts: Sequence[str | bytes], n_threads: int = 1) -> Vectors:
-        """Return a row for each text, with zeros where it is empty."""
+        """Return one embedding per text; empty texts give zeros."""
         plain = [t.decode("utf-8", "replace") if isinstance(t, bytes) else t for t in texts]
-        # One by one, since the tokenizer would use all cores for several.
+        # Texts are tokenized one at a time, since batch tokenization would use all cores.
         tokens: list[list[int]] = [
             self._tokenizer.encode(text).ids if text.strip() else [] for text in plain
         ]
         lengths = np.array([*map(len, tokens)], np.intp)
-        # Texts of the same length need no padding.
+        # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
         order = np.argsort(lengths, kind="stable")[np.count_nonzero(lengths == 0) :]
-        batches = [order[at : at + _BATCH] for at in range(0, len(order), _BATCH)]
+        batches = [order[at : at + _BATCH_SIZE] for at in range(0, len(order), _BATCH_SIZE)]
         vectors = np.zeros((len(texts), self.width), np.float32)
         with ThreadPoolExecutor(n_threads) as pool:
-            found = pool.map(lambda batch: self._run([tokens[i] for i in batch]), batches)
-            for batch, rows in zip(batches, found, strict=True):
+            results = pool.map(lambda batch: self._run([tokens[i] for i in batch]), batches)
+            for batch, rows in zip(batches, results, strict=True):
                 vectors[batch] = rows
         return vectors
 
     def _run(self, tokens: Sequence[Sequence[int]]) -> Vectors:
-        """Embed a batch of texts, given the numbers of their tokens."""
+        """Embed a batch of texts, given their token ids."""
         n_tokens = np.array([*map(len, tokens)])
         mask = np.arange(n_tokens.max()) < n_tokens[:, None]
-        numbers = np.full(mask.shape, self._padding, np.int64)
-        numbers[mask] = np.concatenate(tokens)
+        token_ids = np.full(mask.shape, self._padding, np.int64)
+        token_ids[mask] = np.concatenate(tokens)
         given = {
-            "input_ids": numbers,
+            "input_ids": token_ids,
             "attention_mask": mask.astype(np.int64),
-            "token_type_ids": np.zeros_like(numbers),
+            "token_type_ids": np.zeros_like(token_ids),
         }
         inputs = {each.name: given[each.name] for each in self._session.get_inputs()}
-        found = next(each for each in self._session.run(None, inputs) if each.ndim == 3)
-        pooled = found[:, 0] if self._takes_first else (found * mask[:, :, None]).sum(axis=1)
+        token_vectors = next(each for each in self._session.run(None, inputs) if each.ndim == 3)
+        pooled = (
+            token_vectors[:, 0]
+            if self._takes_first
+            else (token_vectors * mask[:, :, None]).sum(axis=1)
+        )
         return np.asarray(pooled / np.linalg.norm(pooled, axis=1, keepdims=True), np.float32)
 
 
@@ -223,18 +229,18 @@ _loading = Lock()
 
 @lru_cache(maxsize=2)
 def _load_once(model: str, revision: str, max_tokens: int) -> Model:
-    folder = _find_files(model, revision)
+    folder = _fetch_model_files(model, revision)
     try:
         return Model(folder, max_tokens)
-    except Exception as error:  # the packages have no base for their exceptions
+    except Exception as error:  # onnxruntime and tokenizers have no common exception class
         raise ModelError(
-            f"the model in {folder} is damaged, or makes no vectors of tokens: {error!r}; choose "
+            f"the model in {folder} is damaged, or outputs no token vectors: {error!r}; choose "
             "one for sentence-transformers, and run `git lfs pull` if the folder is a git clone"
         ) from error
 
 
-def _find_files(model: str, revision: str) -> Path:
-    """Return the folder with the files of a model, from the hub if it is no folder itself."""
+def _fetch_model_files(model: str, revision: str) -> Path:
+    """Return the folder with a model's files, fetching them from the Hub unless it is a folder."""
     try:
         import onnxruntime  # noqa: F401
         import tokenizers  # noqa: F401
@@ -248,15 +254,17 @@ def _find_files(model: str, revision: str) -> Path:
     folder = Path(model)
     if not folder.is_dir():
         wanted = [_TOKENIZER, *_SETTINGS, *(f"{name}*" for name in _MODELS)]
-        find = partial(snapshot_download, model, revision=revision or None, allow_patterns=wanted)
+        download = partial(
+            snapshot_download, model, revision=revision or None, allow_patterns=wanted
+        )
         try:
-            with suppress(OSError):  # it may not be there yet
-                folder = Path(find(local_files_only=True))
+            with suppress(OSError):  # the model may not be cached yet
+                folder = Path(download(local_files_only=True))
             if not _is_complete(folder):
-                folder = Path(find())
+                folder = Path(download())
         except (OSError, ValueError) as error:
             raise ModelError(
-                f"TextEmbedder(model={model!r}) is no folder here, and could not be downloaded "
+                f"TextEmbedder(model={model!r}) is not a local folder, and could not be downloaded "
                 f"from the model hub: {error}. Check the name and the network, or download the "
                 "model elsewhere and give its folder, which all workers must be able to read"
             ) from error

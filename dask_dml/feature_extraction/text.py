@@ -1,7 +1,7 @@
-"""Words of documents as sparse columns, and embeddings by pretrained models, for text of any size.
+"""Bag-of-words features and pretrained embeddings for text collections of any size.
 
-The vectorizers inherit from `_Vectorizer` first, then from scikit-learn's class, whose own code
-fits and transforms text in this process, and each block of lazy text.
+The vectorizers extend the scikit-learn classes of the same name. scikit-learn's own code fits and
+transforms in-memory text, and transforms each block of lazy text.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ __all__ = [
 
 
 class _Vectorizer(SavedWhole, BaseEstimator):
-    """Makes a vectorizer of scikit-learn take documents of every container and size."""
+    """Mixin that extends a scikit-learn vectorizer to more containers and to lazy documents."""
 
     def fit(self, raw_documents: Any, y: Any = None) -> Self:
-        """Learn the words of documents. Lazy ones are read once.
+        """Learn the vocabulary, in a single pass if the documents are lazy.
 
         Parameters
         ----------
-        raw_documents : list, array, Series, frame with one column, or dask Bag, array or frame
-            Missing documents have no words.
+        raw_documents : list, array, Series, single-column DataFrame, or Dask collection
+            Missing documents are treated as empty.
         y : None
-            Not used; pipelines pass it.
+            Ignored; accepted for compatibility with pipelines.
 
         Raises
         ------
         DataError
-            If values are no text, or no word is left.
+            If the values are not text, or if the vocabulary is empty.
         """
         documents = open_documents(raw_documents, self._kinds)
         if isinstance(documents, FrameEncoding):
@@ -66,20 +66,20 @@ class _Vectorizer(SavedWhole, BaseEstimator):
         return self
 
     def fit_transform(self, raw_documents: Any, y: Any = None) -> Any:
-        """Learn the words of documents, and return their features; see `fit` and `transform`."""
+        """Learn the vocabulary and return the document-term matrix; see `fit` and `transform`."""
         documents = open_documents(raw_documents, self._kinds)
         if isinstance(documents, FrameEncoding):
             return self._encode(self._learn(documents))
         return super().fit_transform(documents, y)
 
     def transform(self, raw_documents: Any) -> Any:
-        """Return the features of documents.
+        """Return the document-term matrix.
 
         Returns
         -------
-        CSR matrix of shape (n, p)
-            For lazy documents a dask array with blocks of such matrices, which all estimators of
-            this package take.
+        CSR matrix of shape (n_samples, n_features)
+            Lazy documents give a Dask array of CSR blocks, which all estimators of this package
+            accept.
         """
         documents = open_documents(raw_documents, self._kinds)
         if isinstance(documents, FrameEncoding):
@@ -88,32 +88,32 @@ class _Vectorizer(SavedWhole, BaseEstimator):
 
     @property
     def _kinds(self) -> Any:
-        """The types of documents; functions of the user and files may take others than text."""
-        own = self.preprocessor or self.tokenizer or callable(self.analyzer)
-        return object if own or self.input != "content" else (str, bytes)
+        """The accepted document types: text, or anything with custom callables or file input."""
+        has_callable = self.preprocessor or self.tokenizer or callable(self.analyzer)
+        return object if has_callable or self.input != "content" else (str, bytes)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        """Fit lazy documents, and return them with the rows of each partition if they are known."""
+        """Fit to lazy documents, and return them with their partition lengths, if known."""
         super().fit([])
-        self.build_analyzer()  # warns of stop words that can never match
+        self.build_analyzer()  # warns about stop words that can never match
         return documents
 
     def _encode(self, documents: FrameEncoding) -> Any:
-        return encode_blocks(documents, self._encode_partition, self._make_none())
+        return encode_blocks(documents, self._encode_partition, self._empty_block())
 
     def _encode_partition(self, part: Any) -> Any:
         return super().transform(read_documents(part.iloc[:, 0], self._kinds))
 
-    def _make_none(self) -> Any:
-        """Return a block of features without rows."""
+    def _empty_block(self) -> Any:
+        """Return an output block with zero rows."""
         return csr_matrix((0, self.n_features), dtype=self.dtype)
 
 
 class HashingVectorizer(_Vectorizer, sklearn_text.HashingVectorizer):
-    """Count the words of documents in columns that a hash function chooses.
+    """Convert documents to a sparse matrix of token occurrences, using the hashing trick.
 
-    Parameters and results are those of scikit-learn's class of this name. It learns nothing, so
-    lazy documents are read only when their features are used.
+    Parameters and results are the same as in scikit-learn's ``HashingVectorizer``. It is stateless,
+    so lazy documents are read only when their features are computed.
 
     Examples
     --------
@@ -125,53 +125,53 @@ class HashingVectorizer(_Vectorizer, sklearn_text.HashingVectorizer):
 
 @dataclass(frozen=True)
 class _Words:
-    """Words in the documents of some partitions, whose rows are ``lengths``."""
+    """Word counts of one or more partitions, whose numbers of documents are in ``lengths``."""
 
     lengths: tuple[int, ...]
-    documents: Counter[str]  # documents with each word
-    times: Counter[str]  # how often each word occurs, if `max_features` needs it
+    documents: Counter[str]  # the document frequency of each word
+    occurrences: Counter[str]  # total count of each word, if `max_features` needs it
 
     def __add__(self, other: _Words) -> _Words:
         return _Words(
             self.lengths + other.lengths,
             self.documents + other.documents,
-            self.times + other.times,
+            self.occurrences + other.occurrences,
         )
 
 
 def _count_words(vectorizer: Any, part: Any, number: int, y: Any) -> _Words:
     documents: Counter[str] = Counter()
-    times: Counter[str] = Counter()
-    has_times = vectorizer.max_features is not None and not vectorizer.binary
+    occurrences: Counter[str] = Counter()
+    needs_occurrences = vectorizer.max_features is not None and not vectorizer.binary
     analyze = vectorizer.build_analyzer()
     for document in read_documents(part.iloc[:, 0], vectorizer._kinds):
         words = list(analyze(document))
         documents.update({*words})
-        if has_times:
-            times.update(words)
-    return _Words((len(part),), documents, times)
+        if needs_occurrences:
+            occurrences.update(words)
+    return _Words((len(part),), documents, occurrences)
 
 
 class _WordCounter(_Vectorizer):
-    """Learns the vocabulary of lazy documents in one pass."""
+    """Base class for vectorizers that learn the vocabulary of lazy documents in one pass."""
 
     _has_weights = False
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        words = documents.stand_in
+        words = documents.surrogate
         if (count := self._summariser(documents)) is None:
             return documents
         if not isinstance(words, _Words):
             words = sum_partitions(count, documents.frame)
         if not self.fixed_vocabulary_:
-            self.vocabulary_ = self._choose_words(words)
-        self._weigh_words(words)
+            self.vocabulary_ = self._build_vocabulary(words)
+        self._fit_idf(words)
         return replace(documents, lengths=words.lengths)
 
     def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that counts the words of partitions, or None if none is needed."""
-        open_documents(documents.frame, self._kinds)  # refuses numbers, and several columns
-        # Let scikit-learn validate the parameters here, so that workers do not give its warnings.
+        """Return the function that counts a partition's words, or None if no pass is needed."""
+        open_documents(documents.frame, self._kinds)  # raises on numeric or multi-column input
+        # The parameters are validated here so that scikit-learn's warnings appear on the client.
         if self.vocabulary is not None:
             sklearn_text.CountVectorizer.fit_transform(self, [])
         else:
@@ -183,30 +183,30 @@ class _WordCounter(_Vectorizer):
         if self.fixed_vocabulary_ and not self._has_weights:
             return None
         plain = copy(self)
-        plain.__dict__.pop("vocabulary_", None)  # of an earlier fit
+        plain.__dict__.pop("vocabulary_", None)  # avoids sending an earlier fit's vocabulary
         return partial(_count_words, plain)
 
     def _with_summary(
         self, documents: FrameEncoding, words: _Words, later: Sequence[Any] = ()
     ) -> FrameEncoding:
-        """Return documents from which `fit` learns without reading them."""
-        return replace(documents, stand_in=words)
+        """Attach the word counts to the documents, so that `fit` needs no further pass."""
+        return replace(documents, surrogate=words)
 
-    def _choose_words(self, found: _Words) -> dict[str, int]:
-        """Select words by the rules of scikit-learn, and number them in alphabetical order."""
-        if not found.documents:
+    def _build_vocabulary(self, word_counts: _Words) -> dict[str, int]:
+        """Prune the vocabulary as scikit-learn does, and index the words in alphabetical order."""
+        if not word_counts.documents:
             raise DataError("empty vocabulary; perhaps the documents only contain stop words")
-        n_rows, words = sum(found.lengths), sorted(found.documents)
-        documents = np.array([found.documents[word] for word in words])
-        least, most = (
+        n_rows, words = sum(word_counts.lengths), sorted(word_counts.documents)
+        documents = np.array([word_counts.documents[word] for word in words])
+        min_count, max_count = (
             limit if isinstance(limit, Integral) else limit * n_rows
             for limit in (self.min_df, self.max_df)
         )
-        kept = np.flatnonzero((documents >= least) & (documents <= most))
+        kept = np.flatnonzero((documents >= min_count) & (documents <= max_count))
         if self.max_features is not None and len(kept) > self.max_features:
-            times = found.times or found.documents
-            # In scikit-learn's type, so that the same ones of equally frequent words stay.
-            frequency = np.array([times[words[j]] for j in kept], self.dtype)
+            occurrences = word_counts.occurrences or word_counts.documents
+            # Sorting in the same dtype as scikit-learn breaks ties between words in the same way.
+            frequency = np.array([occurrences[words[j]] for j in kept], self.dtype)
             kept = np.sort(kept[(-frequency).argsort()[: self.max_features]])
         if not len(kept):
             raise DataError(
@@ -215,19 +215,19 @@ class _WordCounter(_Vectorizer):
             )
         return {words[j]: number for number, j in enumerate(kept)}
 
-    def _weigh_words(self, found: _Words) -> None:
-        """Learn weights of the words."""
+    def _fit_idf(self, word_counts: _Words) -> None:
+        """Learn the term weights; this does nothing unless a subclass overrides it."""
 
-    def _make_none(self) -> Any:
+    def _empty_block(self) -> Any:
         self._check_vocabulary()
         return csr_matrix((0, len(self.vocabulary_)), dtype=self.dtype)
 
 
 class CountVectorizer(_WordCounter, sklearn_text.CountVectorizer):
-    """Count the words of documents, with a column for each word.
+    """Convert documents to a sparse matrix of token counts.
 
-    Parameters, attributes and results are those of scikit-learn's class of this name. The
-    vocabulary of lazy documents is learnt in one pass, and has to fit into memory.
+    Parameters, attributes and results are the same as in scikit-learn's ``CountVectorizer``. The
+    vocabulary of lazy documents is learned in one pass and must fit in memory.
 
     Examples
     --------
@@ -240,10 +240,10 @@ class CountVectorizer(_WordCounter, sklearn_text.CountVectorizer):
 
 
 class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
-    """Weigh the words of documents by their rarity, with a column for each word.
+    """Convert documents to a sparse matrix of TF-IDF features.
 
-    Parameters, attributes and results are those of scikit-learn's class of this name. The
-    vocabulary and the weights of lazy documents are learnt in one pass.
+    Parameters, attributes and results are the same as in scikit-learn's ``TfidfVectorizer``. The
+    vocabulary and the IDF weights of lazy documents are learned in one pass.
 
     Examples
     --------
@@ -252,8 +252,8 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
     >>> from dask_dml.linear_model import LogisticRegression
     >>> reviews = ["good tea", "bad tea", "good coffee", "bad coffee"] * 5
     >>> model = make_pipeline(TfidfVectorizer(), LogisticRegression())
-    >>> model.fit(reviews, [1, 0, 1, 0] * 5).predict(["good water"])
-    array([1])
+    >>> model.fit(reviews, [1, 0, 1, 0] * 5).predict(["good water"]).tolist()
+    [1]
     """
 
     _has_weights = True
@@ -264,27 +264,35 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
         self._tfidf = TfidfTransformer(**{name: getattr(self, name) for name in names})
         return super()._learn(documents)
 
-    def _weigh_words(self, found: _Words) -> None:
+    def _fit_idf(self, word_counts: _Words) -> None:
         words = sorted(self.vocabulary_, key=self.vocabulary_.__getitem__)
-        documents = np.array([found.documents[word] for word in words])
-        self._tfidf._weigh_words(documents, sum(found.lengths), self._make_none().dtype)
+        documents = np.array([word_counts.documents[word] for word in words])
+        self._tfidf._fit_idf(documents, sum(word_counts.lengths), self._empty_block().dtype)
 
-    def _make_none(self) -> Any:
+    def _empty_block(self) -> Any:
         check_is_fitted(self)
-        return super()._make_none().astype(_float_type(self.dtype))
+        return super()._empty_block().astype(_float_type(self.dtype))
 
 
 class TfidfTransformer(  # type: ignore[call-arg]
     SavedWhole, sklearn_text.TfidfTransformer, auto_wrap_output_keys=None
 ):
-    """Weigh counts of words by the rarity of the words.
+    """Transform a matrix of token counts to TF-IDF features.
 
-    Parameters, attributes and results are those of scikit-learn's class of this name. Lazy counts
-    are read once.
+    Parameters, attributes and results are the same as in scikit-learn's ``TfidfTransformer``. Lazy
+    counts are fitted in one pass.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> from dask_dml.feature_extraction.text import TfidfTransformer
+    >>> counts = da.from_array([[1, 1], [2, 0], [1, 0]], chunks=(2, 2))
+    >>> TfidfTransformer().fit(counts).idf_.round(2).tolist()
+    [1.0, 1.69]
     """
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Learn how many documents have each word, from counts of shape (n, p) of any container."""
+        """Learn the IDF weights from a count matrix of shape (n_samples, n_features)."""
         rows = open_rows(X)
         if not rows.is_lazy:
             super().fit(X)
@@ -292,29 +300,29 @@ class TfidfTransformer(  # type: ignore[call-arg]
         self._validate_params()
         counts = rows.features().rechunk({1: -1})
         count = delayed(_count_documents, pure=False)
-        found = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()])
-        self._weigh_words(found[:-1], int(found[-1]), _float_type(counts.dtype))
+        totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()])
+        self._fit_idf(totals[:-1], int(totals[-1]), _float_type(counts.dtype))
         return self
 
     def transform(self, X: Any, copy: bool = True) -> Any:
-        """Weigh counts of shape (n, p); those of a dask array or dataset lazily."""
+        """Transform a count matrix to TF-IDF, lazily for a Dask array or a dataset."""
         check_is_fitted(self)
         rows = open_rows(X)
         if not rows.is_lazy:
             return super().transform(X, copy)
         is_encoded = isinstance(rows.X, EncodedRows) and not rows.X.is_persisted
         counts: Any = rows.X.encoding if is_encoded else rows.features()
-        # The weights may have been set without a fit.
+        # `idf_` may have been assigned without a fit, in which case `n_features_in_` is not set.
         n_features = len(self.idf_) if hasattr(self, "idf_") else self.n_features_in_
-        none = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
-        return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), none)
+        empty = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
+        return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), empty)
 
-    def _weigh_words(self, documents: NDArray[Any], n_rows: int, dtype: Any) -> None:
-        """Set the weights, given the documents that have each word."""
+    def _fit_idf(self, documents: NDArray[Any], n_rows: int, dtype: Any) -> None:
+        """Set the IDF weights, given the document frequency of each word."""
         self.n_features_in_ = len(documents)
         if self.use_idf:
-            having = documents.astype(dtype) + float(self.smooth_idf)
-            self.idf_ = np.log(np.full_like(having, n_rows + self.smooth_idf) / having) + 1.0
+            smoothed = documents.astype(dtype) + float(self.smooth_idf)
+            self.idf_ = np.log(np.full_like(smoothed, n_rows + self.smooth_idf) / smoothed) + 1.0
 
 
 def _float_type(dtype: Any) -> Any:
@@ -322,9 +330,9 @@ def _float_type(dtype: Any) -> Any:
 
 
 def _count_documents(counts: Any) -> NDArray[np.int64]:
-    """Return how many rows have each word, and the number of rows."""
-    found = csr_matrix(counts)
-    return np.append(np.bincount(found.indices, minlength=found.shape[1]), found.shape[0])
+    """Return the document frequency of each word, followed by the number of documents."""
+    matrix = csr_matrix(counts)
+    return np.append(np.bincount(matrix.indices, minlength=matrix.shape[1]), matrix.shape[0])
 
 
 def __dir__() -> list[str]:

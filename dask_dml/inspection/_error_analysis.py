@@ -1,4 +1,4 @@
-"""How good a model is on test rows, where it errs, and which threshold suits, as plain data."""
+"""Test metrics, error analysis and decision thresholds for the model report, as plain data."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from numpy.typing import NDArray
 from sklearn.metrics import confusion_matrix
 
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._importance import find_drivers
-from dask_dml.inspection._test_pass import FittedSteps, TestedRows
-from dask_dml.metrics._evaluate import ScoredRows
+from dask_dml.inspection._importance import compute_feature_importance
+from dask_dml.inspection._test_pass import EvaluationData, FittedSteps
+from dask_dml.metrics._evaluate import ScoredSamples
 from dask_dml.metrics._plot import calibration_points
 from dask_dml.metrics._summary import (
     classification_metrics,
-    count_answers,
-    find_answers,
+    compute_class_indices,
+    count_by_class,
     regression_metrics,
 )
 
-_MOST_GROUPS = 12
-# Groups count as wrong if their error is larger than this many standard errors.
-_CERTAIN = 4.0
-# In smaller groups, the standard error is itself too uncertain.
-_FEWEST_ROWS = 33
-# Classes of a confusion matrix; the rarest others are left out.
-_MOST_CLASSES = 8
-_MOST_PERIODS = 60
-# Lengths of periods in days, with their names for pandas and for people.
+_MAX_GROUPS = 12
+# A group is reported if its mean error exceeds this many standard errors.
+_Z_THRESHOLD = 4.0
+# Smaller groups are never reported, because their standard error is itself too uncertain.
+_MIN_GROUP_ROWS = 33
+# The confusion matrix shows at most this many classes, and omits the rarest.
+_MAX_CLASSES = 8
+_MAX_PERIODS = 60
+# Each period has its length in days, its pandas frequency and its display name.
 _PERIODS = (
     (1 / 24, "h", "hour"),
     (1.0, "D", "day"),
@@ -42,53 +42,55 @@ _PERIODS = (
     (365.0, "Y", "year"),
 )
 _METRICS = {
-    "accuracy": ("right answers", "share of the rows"),
-    "balanced_accuracy": ("balanced accuracy", "right answers, where each class counts the same"),
-    "roc_auc": ("AUC", "how often the likelier of two rows is the right one; 0.5 is chance"),
+    "accuracy": ("accuracy", "fraction of predictions that are correct"),
+    "balanced_accuracy": ("balanced accuracy", "accuracy with equal weight for each class"),
+    "roc_auc": ("AUC", "how often a positive row outranks a negative one; 0.5 is chance"),
     "average_precision": ("average precision", "precision over all thresholds; 1 is best"),
-    "log_loss": ("log loss", "punishes answers that are sure and wrong; 0 is best"),
+    "log_loss": ("log loss", "penalises confident but wrong predictions; 0 is best"),
     "brier": ("Brier score", "mean squared error of the probabilities; 0 is best"),
     "mae": ("mean absolute error", "in the units of the target"),
-    "rmse": ("root mean squared error", "the same, where large errors count more"),
-    "r2": ("R²", "share of the target's variance that is explained; 1 is best"),
+    "rmse": ("root mean squared error", "in the same units, but more sensitive to large errors"),
+    "r2": ("R²", "fraction of the target's variance that is explained; 1 is best"),
 }
-_OF_PROBABILITIES = ("log_loss", "brier")
+_PROBABILITY_METRICS = ("log_loss", "brier")
 
 
-def find_results(
-    steps: FittedSteps, tested: TestedRows, target: str, n_fitted: int | None
+def analyse_test_set(
+    steps: FittedSteps, tested: EvaluationData, target: str, n_fitted: int | None
 ) -> dict[str, Any]:
-    """Return everything that `report.html` draws of test rows."""
-    # Metrics and drivers take about equally long, so they are computed side by side.
+    """Compute all the test set results that `report.html` displays."""
+    # The metrics and the feature importance take about equally long, so they run concurrently.
     with warnings.catch_warnings(), ThreadPoolExecutor(1) as pool:
-        # The pass over all rows has warned of the rows already, and small fits warn in vain.
+        # The pass over the test set has already issued any warnings about the data, and those from
+        # the small bootstrap fits are irrelevant.
         warnings.simplefilter("ignore")
-        measured = pool.submit(_measure_all_rows, steps, tested, target)
-        drivers = None
+        measured = pool.submit(_analyse_predictions, steps, tested, target)
+        importance = None
         if tested.sample is not None and _has_one_target(steps, tested.scored):
-            drivers = find_drivers(steps, tested.sample, n_fitted)
-        return measured.result() | ({} if drivers is None else {"drivers": drivers})
+            importance = compute_feature_importance(steps, tested.sample, n_fitted)
+        return measured.result() | ({} if importance is None else {"drivers": importance})
 
 
-def _has_one_target(steps: FittedSteps, scored: ScoredRows) -> bool:
+def _has_one_target(steps: FittedSteps, scored: ScoredSamples) -> bool:
     return scored.y.ndim == 1 and (scored.scores.ndim == 1 or steps.is_classifier)
 
 
-def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> dict[str, Any]:
+def _analyse_predictions(steps: FittedSteps, tested: EvaluationData, target: str) -> dict[str, Any]:
     scored = tested.scored
-    if scored.scores.ndim == 1:  # all that sort them again are faster then
+    # Sorting once here speeds up the later steps that sort by score.
+    if scored.scores.ndim == 1:
         order = np.argsort(scored.scores)
-        scored = ScoredRows._make(None if each is None else each[order] for each in scored)
-    metrics, constant = _compare_with_constant(steps, scored)
+        scored = ScoredSamples._make(None if each is None else each[order] for each in scored)
+    metrics, baseline = _compare_with_baseline(steps, scored)
     loss, is_worse = _compare_losses(metrics)
     is_missing = pd.isna(tested.left_out)
-    answer = _name_answer(steps, target)
-    found: dict[str, Any] = {
+    quantity = _name_predicted_quantity(steps, target)
+    results: dict[str, Any] = {
         "target": target,
-        "answer": answer,
-        "summary": _summarise(metrics, constant, len(scored.y)),
+        "answer": quantity,
+        "summary": _summarise(metrics, baseline, len(scored.y)),
         "metrics": metrics,
-        "constant": constant,
+        "constant": baseline,
         "rows": len(scored.y),
         "missing": int(is_missing.sum()),
         "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
@@ -97,91 +99,100 @@ def _measure_all_rows(steps: FittedSteps, tested: TestedRows, target: str) -> di
         "is_weighted": scored.sample_weight is not None,
     }
     if not _has_one_target(steps, scored):
-        return found
+        return results
     if tested.groups is not None:
-        found["groups"] = _find_wrong_groups(tested.groups)
+        results["groups"] = _detect_biased_groups(tested.groups)
     if tested.times is not None:
-        found["times"] = {"column": tested.time, **_find_periods(tested.times)}
+        results["times"] = {"column": tested.time, **_average_by_period(tested.times)}
     weight = np.ones(len(scored.y)) if scored.sample_weight is None else scored.sample_weight
     predicted, actual = steps.compare(scored)
     if not steps.is_classifier:
-        return found | {"errors": _describe_errors(predicted, actual)}
+        return results | {"errors": _describe_errors(predicted, actual)}
     if len(steps.last.classes_) > 2:
-        return found | {"classes": _count_answers(steps.last.classes_, scored, weight)}
+        return results | {"classes": _describe_classes(steps.last.classes_, scored, weight)}
     has_probabilities = hasattr(steps.last, "predict_proba")
     values = predicted if has_probabilities else scored.scores
-    found["thresholds"] = _count_by_threshold(values, actual, weight, has_probabilities)
+    results["thresholds"] = _count_by_threshold(values, actual, weight, has_probabilities)
     if has_probabilities and 0.0 < actual.mean() < 1.0:
-        found["calibration"] = calibration_points(actual, predicted)
-    return found
+        results["calibration"] = calibration_points(actual, predicted)
+    return results
 
 
-def _name_answer(steps: FittedSteps, target: str) -> str:
-    """Name the number that is predicted for each row, with its unit."""
+def _name_predicted_quantity(steps: FittedSteps, target: str) -> str:
+    """Return the label of the predicted quantity, for use in captions and on axes."""
     if not steps.is_classifier:
         return target
     classes = steps.last.classes_
-    return f"{target} = {classes[1]}" if len(classes) == 2 else "right answers"
+    return f"{target} = {classes[1]}" if len(classes) == 2 else "correct predictions"
 
 
-def _compare_with_constant(steps: FittedSteps, scored: ScoredRows) -> tuple[list[Any], str]:
-    """Return names, meanings and values of metrics, beside those of the best constant answer."""
+def _compare_with_baseline(steps: FittedSteps, scored: ScoredSamples) -> tuple[list[Any], str]:
+    """Compare the model with the best constant prediction, which is the baseline.
+
+    Returns one row per metric (name, description, the model's value, the baseline's value) and a
+    description of the baseline.
+    """
     y, scores, weight, _ = scored
     if steps.is_classifier:
         classes = steps.last.classes_
         own = classification_metrics(classes, *scored)
         counts = np.bincount(np.searchsorted(classes, y), weight, len(classes)).astype(np.float64)
-        # The metrics of a constant follow from one row of each class.
-        shares = np.log(np.maximum(counts / counts.sum(), np.finfo(float).eps))
-        same = np.tile(shares, (len(classes), 1))
-        same = same[:, 1] - same[:, 0] if len(classes) == 2 else same
-        constant = classification_metrics(classes, classes, same, counts)
-        answer = f"always {classes[counts.argmax()]}"
+        # The baseline predicts the same for every row, so one weighted row per class is enough to
+        # compute its metrics.
+        log_priors = np.log(np.maximum(counts / counts.sum(), np.finfo(float).eps))
+        baseline_scores = np.tile(log_priors, (len(classes), 1))
+        baseline_scores = (
+            baseline_scores[:, 1] - baseline_scores[:, 0] if len(classes) == 2 else baseline_scores
+        )
+        baseline = classification_metrics(classes, classes, baseline_scores, counts)
+        description = f"always {classes[counts.argmax()]}"
         if not hasattr(steps.last, "predict_proba"):
-            own = {name: value for name, value in own.items() if name not in _OF_PROBABILITIES}
+            own = {name: value for name, value in own.items() if name not in _PROBABILITY_METRICS}
     else:
         y = y.astype(np.float64)
         mean = np.average(y, axis=0, weights=weight)
         own = regression_metrics(y, scores, weight)
-        constant = regression_metrics(y, np.zeros_like(y) + mean, weight)
-        answer = f"always the mean, {_format(float(mean))}" if y.ndim == 1 else "always the means"
-    rows = [[*_METRICS[name], own[name], constant[name]] for name in _METRICS if name in own]
-    return rows, answer
+        baseline = regression_metrics(y, np.zeros_like(y) + mean, weight)
+        description = (
+            f"always the mean, {_format(float(mean))}" if y.ndim == 1 else "always the means"
+        )
+    rows = [[*_METRICS[name], own[name], baseline[name]] for name in _METRICS if name in own]
+    return rows, description
 
 
 def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
-    """Name the model's loss, and say whether it is larger than that of the constant answer.
+    """Return the name of the model's loss, and whether it is worse than the baseline's.
 
-    Models without probabilities are compared by their wrong answers. A constant without any loss
-    has test rows of a single value, which tell nothing.
+    Classifiers without probabilities are compared by error rate. If the baseline has zero loss, the
+    test target is constant and the comparison is meaningless, so the model is not flagged.
     """
-    values = {name: np.array([own, constant]) for name, _, own, constant in metrics}
+    values = {name: np.array([own, baseline]) for name, _, own, baseline in metrics}
     names = [_METRICS[key][0] for key in ("log_loss", "rmse") if _METRICS[key][0] in values]
-    own, constant = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
-    return names[0] if names else "share of wrong answers", bool(own > constant > 1e-12)
+    own, baseline = values[names[0]] if names else 1.0 - values[_METRICS["accuracy"][0]]
+    return names[0] if names else "error rate", bool(own > baseline > 1e-12)
 
 
 def _format(number: float) -> str:
-    """Write a number with four digits, and without an exponent unless it is tiny."""
+    """Format a number with four significant digits, using an exponent only if it is tiny."""
     rounded = float(f"{number:.4g}")
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
-def _summarise(metrics: list[Any], constant: str, n_rows: int) -> str:
-    """Say in a sentence how good the model is."""
+def _summarise(metrics: list[Any], baseline: str, n_rows: int) -> str:
+    """Summarise the model's performance against the baseline in one sentence."""
     _, _, own, other = metrics[0]
-    if metrics[0][0] == "right answers":
+    if metrics[0][0] == "accuracy":
         return (
-            f"It is right for {100 * own:.1f} % of {n_rows:,} test rows; "
-            f"the answer “{constant}” is right for {100 * other:.1f} %."
+            f"Its accuracy is {100 * own:.1f} % on a test set of {n_rows:,} rows, "
+            f"compared with {100 * other:.1f} % for the baseline “{baseline}”."
         )
     return (
-        f"On {n_rows:,} test rows, it is off by {_format(own)} on average; "
-        f"the answer “{constant}” is off by {_format(other)}."
+        f"Its mean absolute error is {_format(own)} on a test set of {n_rows:,} rows, "
+        f"compared with {_format(other)} for the baseline “{baseline}”."
     )
 
 
-# -- where it errs ------------------------------------------------------------------------------
+# -- error analysis -----------------------------------------------------------------------------
 
 
 def _average(sums: pd.DataFrame) -> pd.DataFrame:
@@ -189,37 +200,41 @@ def _average(sums: pd.DataFrame) -> pd.DataFrame:
     return sums[["predicted", "actual", "squares"]].div(weight, axis=0)
 
 
-def _find_wrong_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
-    """Return the levels whose mean prediction is furthest from the truth, beyond chance."""
-    found: list[list[Any]] = []
+def _detect_biased_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
+    """Return the categories with the largest significant gaps between predicted and actual mean."""
+    biased: list[list[Any]] = []
     groups = {column: sums for column, sums in groups.items() if len(sums) > 1}
     for column, sums in groups.items():
         means = _average(sums)
         gap = means["predicted"] - means["actual"]
-        is_certain = gap.abs() > _CERTAIN * (means["squares"] / sums["rows"]) ** 0.5
-        is_certain &= sums["rows"] >= _FEWEST_ROWS
-        found += [
-            [f"{column} = {level}", sums["rows"][level], *means.loc[level, ["predicted", "actual"]]]
-            for level in sums.index[is_certain]
+        is_significant = gap.abs() > _Z_THRESHOLD * (means["squares"] / sums["rows"]) ** 0.5
+        is_significant &= sums["rows"] >= _MIN_GROUP_ROWS
+        biased += [
+            [
+                f"{column} = {category}",
+                sums["rows"][category],
+                *means.loc[category, ["predicted", "actual"]],
+            ]
+            for category in sums.index[is_significant]
         ]
-    found.sort(key=lambda row: -abs(row[2] - row[3]))
+    biased.sort(key=lambda row: -abs(row[2] - row[3]))
     return {
         "columns": [*groups],
-        "worst": found[:_MOST_GROUPS],
-        "count": len(found),
-        "fewest": _FEWEST_ROWS,
+        "worst": biased[:_MAX_GROUPS],
+        "count": len(biased),
+        "fewest": _MIN_GROUP_ROWS,
     }
 
 
-def _find_periods(by_hour: pd.DataFrame) -> dict[str, Any]:
-    """Return mean predictions and targets by hours, days or longer periods."""
+def _average_by_period(by_hour: pd.DataFrame) -> dict[str, Any]:
+    """Return the mean prediction and mean target per hour, day or longer period."""
     known = by_hour[by_hour.index.notna()]
     hours = pd.DatetimeIndex(known.index)
     if not len(hours):
         return {"period": "", "days": [], "means": []}
     n_days = (hours[-1] - hours[0]).total_seconds() / 86_400
     unit, period = next(
-        ((unit, name) for days, unit, name in _PERIODS if n_days / days <= _MOST_PERIODS),
+        ((unit, name) for days, unit, name in _PERIODS if n_days / days <= _MAX_PERIODS),
         _PERIODS[-1][1:],
     )
     sums = known.groupby(hours.to_period(unit).start_time).sum()
@@ -240,22 +255,22 @@ def _find_periods(by_hour: pd.DataFrame) -> dict[str, Any]:
 def _count_by_threshold(
     values: Array, actual: Array, weight: Array, has_probabilities: bool
 ) -> dict[str, Any]:
-    """Count the rows from some thresholds on, and those of them that are of the second class.
+    """For a range of thresholds, count the rows predicted positive and the true positives.
 
-    ``values`` are sorted.
+    ``values`` must be sorted in ascending order.
     """
-    at = np.quantile(values, np.linspace(0.0, 1.0, 101))
-    at = np.append(at, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
-    at = np.unique([float(f"{each:.3g}") for each in at])
-    first = np.searchsorted(values, at)
+    thresholds = np.quantile(values, np.linspace(0.0, 1.0, 101))
+    thresholds = np.append(thresholds, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
+    thresholds = np.unique([float(f"{each:.3g}") for each in thresholds])
+    first = np.searchsorted(values, thresholds)
 
     def count(weights: Array) -> Array:
-        """Return the sums of the rows from each threshold on."""
+        """Return the total weight of the rows at or above each threshold."""
         below = np.concatenate([[0.0], np.cumsum(weights)])
         return np.asarray(below[-1] - below[first])
 
     return {
-        "at": at,
+        "at": thresholds,
         "flagged": count(weight),
         "hits": count(weight * actual),
         "all": weight.sum(),
@@ -264,27 +279,30 @@ def _count_by_threshold(
     }
 
 
-def _count_answers(classes: NDArray[Any], scored: ScoredRows, weight: Array) -> dict[str, Any]:
-    """Return the rows, answers and right answers of each class, and the confusion matrix."""
+def _describe_classes(
+    classes: NDArray[Any], scored: ScoredSamples, weight: Array
+) -> dict[str, Any]:
+    """Return the confusion matrix, and each class's support, predictions and true positives."""
     codes = np.searchsorted(classes, scored.y)
-    answers = find_answers(classes, scored.scores, scored.answers)
-    hits, came, answered = count_answers(codes, answers, weight, len(classes))
-    counts = np.maximum(came, answered)
-    kept = np.argsort(-counts, kind="stable")[: min(_MOST_CLASSES, np.count_nonzero(counts))]
+    predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
+    true_positives, support, n_predicted = count_by_class(codes, predicted, weight, len(classes))
+    counts = np.maximum(support, n_predicted)
+    kept = np.argsort(-counts, kind="stable")[: min(_MAX_CLASSES, np.count_nonzero(counts))]
     return {
         "names": [str(name) for name in classes],
         "kept": kept,
-        "counts": confusion_matrix(codes, answers, labels=kept, sample_weight=weight),
-        "came": came,
-        "answered": answered,
-        "hits": hits,
+        "counts": confusion_matrix(codes, predicted, labels=kept, sample_weight=weight),
+        "came": support,
+        "answered": n_predicted,
+        "hits": true_positives,
     }
 
 
 def _describe_errors(predicted: Array, actual: Array) -> dict[str, Any]:
-    """Return actual values by prediction, and how the errors are distributed."""
+    """Return the actual values binned by prediction, and the distribution of the residuals."""
     errors = actual - predicted
-    parts = np.array_split(np.arange(len(errors)), min(20, len(errors)))  # they are sorted
+    # The rows are already sorted by prediction, so these parts are quantile bins.
+    parts = np.array_split(np.arange(len(errors)), min(20, len(errors)))
     curve = [
         [predicted[part].mean(), actual[part].mean(), *np.quantile(actual[part], [0.1, 0.9])]
         for part in parts

@@ -1,4 +1,4 @@
-"""Profiles of datasets, blocks that differ from the rest, and differences between two datasets."""
+"""Dataset profiles, detection of outlier blocks, and drift between two datasets."""
 
 from __future__ import annotations
 
@@ -26,68 +26,79 @@ from dask_dml._data.io.write_dataset import read_rows
 from dask_dml._matrix.statistics import (
     ColumnStatistics,
     Quantiles,
-    indicators,
+    indicator_statistics,
 )
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 
-LEVELS = np.array(["none", "small", "moderate", "large"], dtype=object)
-# Thresholds of these levels for standardised differences of means and for Cohen's h (Cohen 1988,
-# who calls the second level medium).
+SEVERITIES = np.array(["none", "small", "moderate", "large"], dtype=object)
+# These thresholds separate the severities for standardised mean differences and for Cohen's h
+# (Cohen 1988, where "moderate" is called "medium").
 COHEN = (0.2, 0.5, 0.8)
-# Thresholds for the population stability index (Siddiqi 2006), which has no small level.
+# The population stability index (Siddiqi 2006) has no "small" severity, so a threshold is repeated.
 STABILITY = (0.1, 0.1, 0.25)
-# Probability of one or more false findings in a whole profile or comparison.
+# This is the family-wise error rate: the probability of any false positive in a whole profile or
+# comparison.
 SIGNIFICANCE = 0.01
-# Means that differ by less than this, relative to their size, are equal but for rounding.
+# A relative difference between two means below this value is treated as rounding error.
 _ROUNDING = 4.0 * np.finfo(np.float64).eps
 _QUANTILES = [f"{100 * rank:g}%" for rank in RANKS[SHOWN_RANKS]]
 
 
 class Profile(Printed):
-    """Statistics of a dataset, returned by `profile`.
+    """Summary statistics of a dataset, as returned by `profile`.
 
     Attributes
     ----------
     source : str
-        Place of the data.
+        Location of the data.
     n_rows : int
     columns : DataFrame
-        One row for each column of X, with the number of rows that are not missing (``count``),
-        ``missing`` (NaN) and ``infinite``; ``mean``, ``variance``, ``std``, ``min`` and ``max`` of
-        the finite values; and quantiles from ``1%`` to ``99%`` of the values that are not missing.
+        One row per column of X. ``count``, ``missing`` and ``infinite`` are the numbers of
+        non-missing, NaN and infinite values. ``mean``, ``variance``, ``std``, ``min`` and ``max``
+        describe the finite values, and the quantiles ``1%`` to ``99%`` the non-missing values.
     blocks : DataFrame
-        The statistics of `columns` for each row of blocks, with index (block number, column name).
+        The same statistics for each row block, indexed by (block number, column name).
     class_counts : DataFrame or None
-        Number of rows of each class (columns) in each row of blocks. None if y holds neither labels
-        nor at most 1,000 integers.
+        Number of samples of each class (columns) in each row block. None unless y holds labels or
+        at most 1,000 distinct integers.
     class_shares : DataFrame or None
-        Share of each class in ``"all"`` rows and in each row of blocks.
+        Proportion of each class, overall (``"all"``) and in each row block.
     target : DataFrame or None
-        Statistics of a numeric y, in ``"all"`` rows and in each row of blocks.
+        Statistics of a numeric y, overall (``"all"``) and in each row block.
     outliers : DataFrame
-        One row for each difference between a row of blocks and the rest of the data, the largest
-        effect first. Columns: number of the ``block``; ``what`` differs ("mean", "missing" or
-        "class"); ``name`` of the column or class; its ``value`` in the block and in the ``rest``;
-        ``effect`` and ``p_value``, see Notes; and a sentence in ``words``.
+        One row per difference between a row block and the rest of the data, largest effect first.
+        Its columns are the ``block`` number; ``what`` differs ("mean", "missing" or "class"); the
+        ``name`` of the column or class; the ``value`` in the block and in the ``rest``; ``effect``
+        and ``p_value`` (see Notes); and a description in ``words``.
     features : Columns
-        Statistics of X that `compare` needs.
+        Statistics of X, for use by `compare`.
     response : Columns or None
-        Statistics of a numeric y that `compare` needs.
+        Statistics of a numeric y, for use by `compare`.
 
     Notes
     -----
-    A difference is listed if its effect is at least 0.2 (small, by Cohen 1988) and if it is
-    significant at a level of 1 % for all comparisons together (Bonferroni). The effect of a mean is
-    block minus rest, divided by the square root of the mean of both variances, and that of a share
-    is Cohen's h. The rest are all blocks without the same outlier; at most half of the blocks can
-    be outliers. p-values are upper bounds by Bernstein's inequality, which holds for any
-    distribution.
+    A difference is listed if its effect size is at least 0.2 ("small" in Cohen 1988) and it is
+    significant at the 1 % level after Bonferroni correction. For a mean, the effect size is the
+    block's mean minus that of the rest, divided by the square root of their average variance. For a
+    proportion, it is Cohen's h. The rest consists of all blocks that are not outliers in the same
+    statistic, and at most half of the blocks can be outliers. The p-values are upper bounds from
+    Bernstein's inequality, which holds for any distribution.
 
-    From 65,536 rows on, and 8,192 in a block, quantiles are those of a random sample of the rows,
-    which is the same for any blocks. Quantiles of ``columns`` then have a rank error below 0.6 %
-    with 99 % probability, and those of ``blocks``, or of thousands of columns, below 1.5 %.
+    For at least 65,536 rows overall, or 8,192 in a block, the quantiles are estimated from a random
+    sample that does not depend on the chunking. With 99 % probability, the rank error is then below
+    0.6 % in ``columns``, and below 1.5 % in ``blocks`` or when there are thousands of columns.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> result = dml.profile(np.array([[1.0, 5.0], [2.0, np.nan], [6.0, 7.0]]))
+    >>> result.n_rows
+    3
+    >>> result.columns["missing"].tolist()
+    [0, 1]
     """
 
     def __init__(
@@ -114,15 +125,15 @@ class Profile(Printed):
             counts = np.vstack([class_counts.sum(), class_counts])
             shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
             self.class_shares = pd.DataFrame(shares, all_and_each, class_counts.columns)
-        self.outliers = _find_outliers(features, response, class_counts)
+        self.outliers = _detect_outliers(features, response, class_counts)
 
     def _parts(self) -> list[str | pd.DataFrame]:
         head = (
             f"{self.source}: {self.n_rows:,} rows x {len(self.features.names):,} columns "
-            f"in {len(self.features.blocks):,} rows of blocks"
+            f"in {len(self.features.blocks):,} row blocks"
         )
         tables = (self.columns, self.class_shares, self.target)
-        words = self.outliers["words"][: self._most_rows].tolist()
+        words = self.outliers["words"][: self._max_rows].tolist()
         if len(words) < len(self.outliers):
             words.append(f"... and {len(self.outliers) - len(words):,} more in .outliers")
         return [
@@ -138,8 +149,8 @@ def profile(data: Any) -> Profile:
     Parameters
     ----------
     data : Dataset, str, Path, zarr store, ndarray, sparse matrix, dask array or DataFrame
-        A dataset in any layout, or its place; or an array or frame of features. Values may be
-        missing (NaN) or infinite. Sample weights are ignored.
+        A dataset in any layout, the location of one, or an array or DataFrame of features. Values
+        may be missing (NaN) or infinite. Sample weights are ignored.
 
     Returns
     -------
@@ -148,27 +159,27 @@ def profile(data: Any) -> Profile:
     Raises
     ------
     DataError
-        If an array or frame is not 2-D, is empty or not numeric, or has two columns of one name.
+        If an array or DataFrame is not 2-D, is empty, is not numeric or has duplicate column names.
     IncompatibleError
-        If the dataset is joined from stores of several owners.
+        If the dataset is joined from the stores of several parties.
     StoreError
-        If there is no dataset at the given place.
+        If there is no dataset at the given location.
 
     Notes
     -----
-    Each block is read once, by the workers of the current client or by threads; threads of this
-    process measure data in its memory. Blocks are never joined. A dask array or frame with unknown
-    chunk sizes is computed twice.
+    Each block is read once, by the workers of the current client or, without one, by threads.
+    In-memory data is always processed by threads in this process. Blocks are never concatenated. A
+    dask array or DataFrame with unknown chunk sizes is computed twice.
 
-    Indicator columns of a dataset with categories are measured from their codes. A row without a
-    category counts as missing in all of them.
+    The statistics of one-hot encoded columns are computed directly from the category codes. A row
+    with a missing category counts as missing in all the one-hot columns of that feature.
 
     Examples
     --------
     >>> import numpy as np
     >>> import dask_dml as dml
-    >>> found = dml.profile(np.array([[1.0, 5.0], [2.0, np.nan], [6.0, 7.0]]))
-    >>> found.columns[["count", "missing", "mean"]]
+    >>> result = dml.profile(np.array([[1.0, 5.0], [2.0, np.nan], [6.0, 7.0]]))
+    >>> result.columns[["count", "missing", "mean"]]
             count  missing  mean
     column
     x0          3        0   3.0
@@ -177,7 +188,7 @@ def profile(data: Any) -> Profile:
     rows = open_rows(data, argument="data")
     dataset = rows.dataset
     if dataset is None and np.ndim(rows.X) == 0:
-        dataset = open_dataset(data)  # refuses it, and says what can be opened
+        dataset = open_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
         given = read_rows(data, "data")
         columns = summarise(given.X, given.names, given.is_local)
@@ -185,9 +196,9 @@ def profile(data: Any) -> Profile:
     owners = getattr(dataset, "owners", ())
     if hasattr(dataset, "parts") or any(owner.is_pinned for owner in owners):
         raise IncompatibleError(
-            "a profile holds values of single rows, which are not to leave their owners: profile "
-            f"the store of each of {', '.join(repr(owner.name) for owner in owners)} where "
-            "it is, profile(owner.dataset)"
+            "a profile contains values of individual rows, which must not leave their party: "
+            f"profile the store of each of {', '.join(repr(owner.name) for owner in owners)} "
+            "locally, with profile(owner.dataset)"
         )
     features = summarise(dataset.X, dataset.feature_names)
     response = counts = None
@@ -221,113 +232,133 @@ def _table(summaries: Sequence[Summary], index: pd.Index) -> pd.DataFrame:
     )
 
 
-def _find_outliers(
+def _detect_outliers(
     features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
 ) -> pd.DataFrame:
-    """Find the blocks that differ from the rest of the data; see `Profile.outliers`."""
+    """Detect the blocks that differ from the rest of the data; see `Profile.outliers`."""
     labels: list[tuple[str, Any]] = []
     parts: list[list[ColumnStatistics]] = []
     for part in [features] if response is None else [features, response]:
         statistics = [block.statistics for block in part.blocks]
         labels += [(what, name) for what in ("mean", "missing") for name in part.names]
-        parts += [statistics, [each.missing_shares for each in statistics]]
+        parts += [statistics, [each.missingness for each in statistics]]
     if class_counts is not None:
         labels += [("class", label) for label in class_counts]
         rows = class_counts.to_numpy()
-        parts.append([indicators(row, np.full(len(row), row.sum())) for row in rows])
+        parts.append([indicator_statistics(row, np.full(len(row), row.sum())) for row in rows])
     blocks = [ColumnStatistics.concatenate(each) for each in zip(*parts, strict=True)]
     is_mean = np.array([what == "mean" for what, _ in labels])
 
     def compare(others: ColumnStatistics) -> Effect:
-        found = [(mean_difference(others, own), share_difference(others, own)) for own in blocks]
-        sizes = [np.where(is_mean, mean.size, share.size) for mean, share in found]
-        return Effect(np.array(sizes), np.array([mean.p_value for mean, _ in found]))
+        differences = [
+            (mean_difference(others, own), proportion_difference(others, own)) for own in blocks
+        ]
+        sizes = [np.where(is_mean, mean.size, proportion.size) for mean, proportion in differences]
+        return Effect(np.array(sizes), np.array([mean.p_value for mean, _ in differences]))
 
-    is_core = _find_core(blocks)
-    level = compare(_add_up(blocks, is_core)).levels(COHEN, is_core.size)
-    is_outlier = (level > 0) & ~is_core
-    rest = _add_up(blocks, ~is_outlier)
+    is_core = _select_core_blocks(blocks)
+    severity = compare(_merge_selected(blocks, is_core)).severities(COHEN, is_core.size)
+    is_outlier = (severity > 0) & ~is_core
+    rest = _merge_selected(blocks, ~is_outlier)
     effect = compare(rest)
     at = np.nonzero(is_outlier)
-    found = pd.DataFrame([labels[j] for j in at[1]], columns=["what", "name"], dtype=object)
-    found.insert(0, "block", at[0])
-    found["value"] = np.array([own.mean for own in blocks])[at]
-    found["rest"] = rest.mean[at[1]]
-    found["effect"], found["p_value"] = effect.size[at], effect.p_value[at]
-    found["words"] = [_describe(row) for row in found.itertuples()]
+    outliers = pd.DataFrame([labels[j] for j in at[1]], columns=["what", "name"], dtype=object)
+    outliers.insert(0, "block", at[0])
+    outliers["value"] = np.array([own.mean for own in blocks])[at]
+    outliers["rest"] = rest.mean[at[1]]
+    outliers["effect"], outliers["p_value"] = effect.size[at], effect.p_value[at]
+    outliers["words"] = [_describe(row) for row in outliers.itertuples()]
     if class_counts is not None and class_counts.shape[1] == 2:
-        # The share of the first of two classes follows from that of the second.
-        found = found[(found["what"] != "class") | (found["name"] != class_counts.columns[0])]
-    return found.sort_values(
+        # With two classes, the first proportion follows from the second, so only one is reported.
+        outliers = outliers[
+            (outliers["what"] != "class") | (outliers["name"] != class_counts.columns[0])
+        ]
+    return outliers.sort_values(
         "effect", key=np.abs, ascending=False, kind="stable", ignore_index=True
     )
 
 
-def _find_core(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]:
-    """Find the half of the blocks whose means are nearest to the median, for each column (p).
+def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]:
+    """For each column, select the half of the blocks whose means are closest to the median.
 
-    They have no outliers. The result has shape (R, p).
+    These blocks are assumed not to be outliers. The result is a mask of shape (blocks, columns).
     """
     is_known = np.array([own.n_finite > 0 for own in blocks])
     means = np.where(is_known, [own.mean for own in blocks], np.nan)
     means[:, ~is_known.any(axis=0)] = 0.0
     distances = np.abs(means - np.nanmedian(means, axis=0))
-    # If two blocks are equally far from the median, the first one may be an outlier.
+    # Ties go to the later block, so of two blocks equally far from the median, the earlier one can
+    # be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
     is_core: NDArray[np.bool_] = np.argsort(order, axis=0) < -(-is_known.sum(axis=0) // 2)
     return is_core
 
 
-def _add_up(blocks: Sequence[ColumnStatistics], is_chosen: NDArray[np.bool_]) -> ColumnStatistics:
-    """Add the statistics of the blocks that are chosen for each column."""
+def _merge_selected(
+    blocks: Sequence[ColumnStatistics], is_chosen: NDArray[np.bool_]
+) -> ColumnStatistics:
+    """Merge the statistics of the blocks that ``is_chosen`` selects for each column."""
     first, *others = (own.without(~each) for own, each in zip(blocks, is_chosen, strict=True))
     return sum(others, first)
 
 
 def _describe(row: Any) -> str:
-    """Say a difference in a sentence."""
+    """Describe one outlier in a sentence."""
     if row.what == "missing":
-        found = f"{row.value:.1%} of {row.name} is missing, and {row.rest:.1%} in the rest"
+        description = f"{row.value:.1%} of {row.name} is missing, versus {row.rest:.1%} in the rest"
     elif row.what == "class":
-        found = f"{row.value:.1%} of the rows are {row.name}, and {row.rest:.1%} in the rest"
+        description = (
+            f"{row.value:.1%} of the rows are {row.name}, versus {row.rest:.1%} in the rest"
+        )
     else:
         side = "above" if row.effect > 0.0 else "below"
-        found = (
+        description = (
             f"the mean of {row.name} is {row.value:.4g}, {abs(row.effect):.2g} standard deviations "
             f"{side} the {row.rest:.4g} of the rest"
         )
-    return f"block {row.block}: {found}"
+    return f"block {row.block}: {description}"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Drift(Printed):
-    """Differences between an old and a new dataset, returned by `compare`.
+    """The differences between an old and a new dataset, as returned by `compare`.
 
     Attributes
     ----------
     old, new : str
-        Places of the data.
+        Locations of the data.
     columns : DataFrame
-        One row for each column, the largest differences first. ``mean_difference`` is new minus
-        old, divided by the square root of the mean of both variances; ``variance_ratio`` is new
-        over old; ``missing_change`` is the new minus the old share of missing rows, and
-        ``missing_effect`` Cohen's h of the two shares; for ``stability_index`` and ``verdict`` see
-        Notes. Columns of only one dataset come first, as "only in old" or "only in new".
+        One row per column, largest drift first. ``mean_difference`` is the new mean minus the old,
+        divided by the square root of their average variance. ``variance_ratio`` is the new variance
+        divided by the old. ``missing_change`` is the new minus the old fraction of missing values,
+        and ``missing_effect`` is Cohen's h of these fractions. See Notes for ``stability_index``
+        and ``verdict``. Columns present in only one dataset come first, marked "only in old" or
+        "only in new".
     target : DataFrame or None
-        For labels, one row for each class with its ``old`` and ``new`` share, ``effect`` (Cohen's
-        h) and ``verdict``. For numbers, one row with the statistics of `columns`. None if a dataset
-        has no target, or if one has labels and the other numbers.
+        For class labels, one row per class with its ``old`` and ``new`` proportion, ``effect``
+        (Cohen's h) and ``verdict``. For a numeric target, one row with the same statistics as
+        `columns`. None if either dataset has no target, or if only one target is numeric.
 
     Notes
     -----
-    The verdict of a column is the most serious of three. Two are about the difference of the means
-    and Cohen's h: "small" from 0.2, "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, who calls
-    the second medium). The third is about the population stability index: "moderate" from 0.1 and
-    "large" from 0.25 (Siddiqi 2006). Differences that are not significant, as in `Profile`, count
-    as "none".
+    The verdict for a column is the most severe of three. The standardised mean difference and
+    Cohen's h are each "small" from 0.2, "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, where
+    "moderate" is called "medium"). The population stability index is "moderate" from 0.1 and
+    "large" from 0.25 (Siddiqi 2006). A difference that is not significant, by the same test as in
+    `Profile`, counts as "none".
 
-    The index compares the shares of rows in ten bins, whose borders are the old deciles. Shares
-    come from the quantiles of the profiles, and have their errors.
+    The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
+    the old data. These fractions are derived from the quantiles in the profiles, and inherit their
+    approximation error.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> old = np.random.default_rng(0).normal(size=(1000, 2))
+    >>> drift = dml.compare(old, old + [0.0, 1.0])
+    >>> round(float(drift.columns.loc["x1", "mean_difference"]), 1)
+    1.0
     """
 
     old: str
@@ -338,13 +369,13 @@ class Drift(Printed):
     def _parts(self) -> list[str | pd.DataFrame]:
         counts = self.columns["verdict"].value_counts()
         verdicts = ", ".join(f"{n:,} {verdict}" for verdict, n in counts.items())
-        head = f"{self.new} beside {self.old}: drift of columns {verdicts}"
+        head = f"{self.new} compared with {self.old}, column drift: {verdicts}"
         target: list[str | pd.DataFrame] = [] if self.target is None else ["target", self.target]
         return [head, self.columns, *target]
 
 
 def compare(old: Any, new: Any) -> Drift:
-    """Compare the columns and the target of a new dataset with those of an old one.
+    """Measure how the columns and the target have drifted from an old dataset to a new one.
 
     Parameters
     ----------
@@ -358,13 +389,13 @@ def compare(old: Any, new: Any) -> Drift:
     Raises
     ------
     DataError
-        If they have no column in common, or one of them cannot be profiled.
+        If the datasets have no column in common, or one of them cannot be profiled.
     StoreError
-        If there is no dataset at a given place.
+        If there is no dataset at a given location.
 
     See Also
     --------
-    dask_dml.compare_models : Compares models.
+    dask_dml.compare_models : Compare models by cross-validation.
 
     Examples
     --------
@@ -400,20 +431,22 @@ def _column_drift(old: Columns, new: Columns) -> pd.DataFrame:
 
 def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
     if old.response is not None and new.response is not None:
-        # Compared whatever their names are.
+        # The two targets are compared even if their names differ.
         return _drift(old.response, new.response)
     if old.class_counts is None or new.class_counts is None:
         return None
     pair = [old.class_counts.sum(), new.class_counts.sum()]
     counts = pd.concat(pair, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
-    shares = [indicators(k.to_numpy(), np.full(len(k), k.sum())) for _, k in counts.items()]
-    effect = share_difference(*shares)
+    proportions = [
+        indicator_statistics(k.to_numpy(), np.full(len(k), k.sum())) for _, k in counts.items()
+    ]
+    effect = proportion_difference(*proportions)
     table = pd.DataFrame(
         {
-            "old": shares[0].mean,
-            "new": shares[1].mean,
+            "old": proportions[0].mean,
+            "new": proportions[1].mean,
             "effect": effect.size,
-            "verdict": LEVELS[effect.levels(COHEN, len(counts))],
+            "verdict": SEVERITIES[effect.severities(COHEN, len(counts))],
         },
         index=counts.index.rename("class"),
     )
@@ -423,14 +456,14 @@ def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
 def _drift(old: Columns, new: Columns) -> pd.DataFrame:
     """Compare two datasets with the same columns."""
     before, after = old.statistics, new.statistics
-    missing_before, missing_after = before.missing_shares, after.missing_shares
+    missing_before, missing_after = before.missingness, after.missingness
     mean = mean_difference(before, after)
-    missing = share_difference(missing_before, missing_after)
+    missing = proportion_difference(missing_before, missing_after)
     index = _measure_stability(old.quantiles, new.quantiles)
     n_comparisons = 3 * len(old.names)
-    level = np.max(
+    severity = np.max(
         [
-            effect.levels(thresholds, n_comparisons)
+            effect.severities(thresholds, n_comparisons)
             for effect, thresholds in ((mean, COHEN), (missing, COHEN), (index, STABILITY))
         ],
         axis=0,
@@ -444,17 +477,17 @@ def _drift(old: Columns, new: Columns) -> pd.DataFrame:
             "missing_change": missing_after.mean - missing_before.mean,
             "missing_effect": missing.size,
             "stability_index": index.size,
-            "verdict": LEVELS[level],
+            "verdict": SEVERITIES[severity],
         },
         index=pd.Index(old.names, name="column"),
     )
     sizes = np.abs(np.nan_to_num([mean.size, missing.size, index.size], nan=0.0)).max(axis=0)
-    return table.iloc[np.lexsort((-sizes, -level))]
+    return table.iloc[np.lexsort((-sizes, -severity))]
 
 
 def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
-    """Return the stability index of each column, for the bins between its old deciles."""
-    found = []
+    """Return each column's population stability index, binned by the deciles of the old data."""
+    indices = []
     for j, deciles in enumerate(old.values[20:-1:20].T):
         edges = np.append(np.unique(deciles), np.inf)
         bins = [
@@ -462,26 +495,26 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
             * (each.n_values[j] / (len(each.values) - 1))
             for each in (old, new)
         ]
-        found.append(stability_index(*bins))
-    return Effect(*np.transpose(found))
+        indices.append(stability_index(*bins))
+    return Effect(*np.transpose(indices))
 
 
 class Effect(NamedTuple):
-    """Sizes of differences, and bounds on their p-values, in arrays of the same shape."""
+    """Effect sizes and upper bounds on their p-values, as arrays of the same shape."""
 
     size: Array
     p_value: Array
 
-    def levels(self, thresholds: tuple[float, ...], n_comparisons: int) -> NDArray[np.intp]:
-        """Return the index in `LEVELS` of each effect; 0 if it is not significant (Bonferroni)."""
-        level = np.digitize(np.abs(np.nan_to_num(self.size, nan=0.0)), thresholds)
-        return np.where(self.p_value * n_comparisons <= SIGNIFICANCE, level, 0)
+    def severities(self, thresholds: tuple[float, ...], n_comparisons: int) -> NDArray[np.intp]:
+        """Return each effect's index in `SEVERITIES`, or 0 if not significant (Bonferroni)."""
+        severity = np.digitize(np.abs(np.nan_to_num(self.size, nan=0.0)), thresholds)
+        return np.where(self.p_value * n_comparisons <= SIGNIFICANCE, severity, 0)
 
 
 def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return the standardised difference of the means of columns: ``other`` minus ``one``.
+    """Return the standardised mean difference of each column, ``other`` minus ``one``.
 
-    Its unit is the square root of the mean of both variances (Austin 2009).
+    The difference is divided by the square root of the average of the two variances (Austin 2009).
     """
     difference, p_value = _compare_means(one, other)
     variances = np.array([one.variance, other.variance])
@@ -491,13 +524,14 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
         return Effect(np.where(difference == 0.0, 0.0, difference / spread), p_value)
 
 
-def share_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return Cohen's h of two shares: the difference of 2 arcsin sqrt(share), other minus one.
+def proportion_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
+    """Return Cohen's h for two proportions: 2 arcsin(sqrt(p)) of ``other`` minus that of ``one``.
 
-    Shares are the means of `indicators`.
+    The proportions are the means of 0/1 columns, such as one-hot encoded categories.
     """
     difference, p_value = _compare_means(one, other)
-    with np.errstate(invalid="ignore"):  # means that are no shares
+    # A mean outside [0, 1] is not a proportion, and gives NaN here.
+    with np.errstate(invalid="ignore"):
         angles = 2.0 * (np.arcsin(np.sqrt(other.mean)) - np.arcsin(np.sqrt(one.mean)))
     return Effect(np.where(difference == 0.0, 0.0, angles), p_value)
 
@@ -505,10 +539,10 @@ def share_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
 def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
     """Return the population stability index of two histograms with the same bins, and its p-value.
 
-    The index is the sum of (b - a) ln(b / a) over the shares a and b of the bins (Siddiqi 2006); an
-    empty bin counts as half a row. Without drift, the index divided by 1 / n_one + 1 / n_other has
-    approximately a chi-squared distribution with (bins - 1) degrees of freedom (Yurdakul 2018). If
-    a histogram has no rows, the index is nan and the p-value 1.
+    The index is the sum over the bins of (b - a) ln(b / a), where a and b are the fractions of rows
+    in the bin (Siddiqi 2006). An empty bin counts as half a row. Without drift, the index divided
+    by 1 / n_one + 1 / n_other is approximately chi-squared distributed with (bins - 1) degrees of
+    freedom (Yurdakul 2018). If either histogram is empty, the index is NaN and the p-value is 1.
     """
     n_one, n_other = k_one.sum(), k_other.sum()
     if not (n_one and n_other):
@@ -521,11 +555,12 @@ def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
 
 
 def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Array, Array]:
-    """Return the difference of the means of two samples, and a bound of its p-value.
+    """Return the difference between the means of two samples, and an upper bound on its p-value.
 
-    Bernstein's inequality (Boucheron, Lugosi & Massart 2013, section 2.8) holds for every
-    distribution with this variance and this greatest distance (``reach``) from its mean. Student's
-    t-test would find false differences in small samples of rare indicators or long tails.
+    The bound is Bernstein's inequality (Boucheron, Lugosi & Massart 2013, section 2.8), which holds
+    for any distribution with the observed variance and maximum deviation from the mean (``reach``).
+    Student's t-test would give false positives on small samples of rare binary features or of
+    heavy-tailed data.
     """
     both = one + other
     has_values = (one.n_finite > 0) & (other.n_finite > 0)

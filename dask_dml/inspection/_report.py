@@ -1,4 +1,4 @@
-"""The report about a model, in one file that needs no cluster."""
+"""The model report: a self-contained HTML file that can be viewed without a cluster."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._data.dtypes import default_names
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json
-from dask_dml._utils.paths import refuse_url, written_beside
+from dask_dml._utils.paths import atomic_path, refuse_url
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
-from dask_dml.inspection._error_analysis import find_results
-from dask_dml.inspection._test_pass import FittedSteps, try_model
-from dask_dml.metrics._evaluate import find_steps
+from dask_dml.inspection._error_analysis import analyse_test_set
+from dask_dml.inspection._test_pass import FittedSteps, run_test_pass
+from dask_dml.metrics._evaluate import iter_steps
 
-# Attributes that say how much each feature counts, with their titles and the names of the values.
+# These fitted attributes rank the features. Each is mapped to the title of its table in the report
+# and the heading of the value column.
 _ATTRIBUTES = {
     "coef_": ("Largest coefficients", "coefficient"),
     "feature_importances_": ("Most important features", "importance"),
 }
-_MOST_FEATURES = 100
+_MAX_FEATURES = 100
 
 
 def write_report(
@@ -38,40 +39,42 @@ def write_report(
     sample_weight: Any = None,
     title: str | None = None,
 ) -> None:
-    """Write a report about a fitted model or pipeline, as one HTML file.
+    """Write a report on a fitted model or pipeline as a single HTML file.
 
-    It says how good the model is beside a constant answer, which columns of the raw table drive it
-    and how, and where it errs. For two classes, it helps to choose a threshold by what errors cost.
-    For models of this package, it ends with the solver, the workers and their faults. The file
-    needs no network and can be printed.
+    The report compares the model's metrics with a constant baseline, shows the feature importance
+    and partial dependence of the raw input columns, and includes an error analysis. For binary
+    classification, it helps you choose a decision threshold from the costs of false positives and
+    false negatives. For models of this package, it ends with details of the solver, the workers and
+    any faults. The file works offline and can be printed.
 
     Parameters
     ----------
     model : estimator or pipeline
-        A fitted classifier or regressor, also of scikit-learn.
+        A fitted classifier or regressor, from this package or from scikit-learn.
     path : str or Path
-        The file, which is replaced if it exists.
+        The file to write. An existing file is overwritten.
     X : array-like, DataFrame of pandas, polars or Dask, Dataset, path or URL, optional
-        Rows that the model has not seen; a pipeline takes raw rows. Files are CSV or Parquet.
-        Without them, the report has only the coefficients and the fit.
+        The test set; for a pipeline, pass the raw data. Files must be CSV or Parquet. Without X,
+        the report shows only the coefficients and the details of the fit.
     y : array-like of shape (n,) or str, optional
-        Their target, or its column in X; left out with a dataset. Rows without a target, or of a
-        class that the model has not seen, do not count; the report says how many there are.
+        The target, or the name of its column in X. Omit it for a dataset. Rows with a missing
+        target, or with a class not seen during training, are excluded, and the report counts them.
     sample_weight : array-like of shape (n,), optional
     title : str, optional
-        Headline of the report.
+        Title of the report.
 
     Raises
     ------
     DataError
-        If X has no target, or lacks columns of the fit.
+        If X has no target, or lacks columns that the model was fitted on.
     FileNotFoundError
-        If the folder of the file does not exist.
+        If the parent folder of `path` does not exist.
 
     Notes
     -----
-    All rows are scored in one pass, and the metrics, counts and groups are theirs. Importances and
-    effects are those of a random sample, whose size the report tells.
+    The whole test set is scored in one pass, and the metrics, counts and groups cover all of it.
+    Feature importance and partial dependence are estimated from a random sample, whose size is
+    stated in the report.
 
     Examples
     --------
@@ -86,51 +89,51 @@ def write_report(
     refuse_url(path, "path")
     folder = Path(path).resolve().parent
     if not folder.is_dir():
-        raise FileNotFoundError(f"there is no folder {folder}: create it, or give another path")
+        raise FileNotFoundError(f"there is no folder {folder}: create it, or choose another path")
     check_is_fitted(model)
     steps = FittedSteps(model)
-    *_, last = find_steps(model)
+    *_, last = iter_steps(model)
     history, board = getattr(last, "_history", None), Board()
     n_fitted = None
     if history is not None:
         board.record("", history.describe())
         n_fitted = getattr(history.run, "n_rows", None)
     name = type(last).__name__
-    found: dict[str, Any] = {
+    report: dict[str, Any] = {
         "model": name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
         "chosen": {name: str(v) for name, v in getattr(model, "best_params_", {}).items()},
-        "features": _find_largest(last),
+        "features": _select_top_features(last),
         "version": __version__,
     }
     if X is not None:
         target = y if isinstance(y, str) else getattr(y, "name", None)
-        tested = try_model(model, X, y, sample_weight)
-        found["results"] = find_results(steps, tested, str(target or "y"), n_fitted)
+        tested = run_test_pass(model, X, y, sample_weight)
+        report["results"] = analyse_test_set(steps, tested, str(target or "y"), n_fitted)
         title = title or (f"Predictions of {target}" if target else None)
     elif y is not None:
-        raise DataError("write_report got y without X: give the test rows, too")
-    found["title"] = title or f"Report of {name}"
-    data = {"now_s": time.time(), "fits": board.fits(()), "report": plain_json(found)}
-    more = files("dask_dml.inspection").joinpath("report.html").read_text(encoding="utf-8")
-    with written_beside(path) as draft:
-        draft.write_text(fill_page((), data, found["title"], more), encoding="utf-8")
+        raise DataError("write_report got y without X: pass the test set as X too")
+    report["title"] = title or f"Report on {name}"
+    data = {"now_s": time.time(), "fits": board.fits(()), "report": plain_json(report)}
+    template = files("dask_dml.inspection").joinpath("report.html").read_text(encoding="utf-8")
+    with atomic_path(path) as temporary:
+        temporary.write_text(fill_page((), data, report["title"], template), encoding="utf-8")
 
 
-def _find_largest(model: Any) -> dict[str, Any] | None:
+def _select_top_features(model: Any) -> dict[str, Any] | None:
     """Return the largest coefficients or importances, with the names of their features."""
     attribute = next((name for name in _ATTRIBUTES if hasattr(model, name)), None)
     if attribute is None:
         return None
     title, kind = _ATTRIBUTES[attribute]
-    found = getattr(model, attribute)
-    found = np.atleast_2d(found.toarray() if hasattr(found, "toarray") else found)
-    names: Sequence[Any] = getattr(model, "feature_names_in_", default_names(found.shape[1]))
-    labels = getattr(model, "classes_", np.arange(len(found)))
-    order = np.argsort(-np.abs(found), axis=None)[:_MOST_FEATURES]
-    places = zip(*np.unravel_index(order, found.shape), strict=True)
+    weights = getattr(model, attribute)
+    weights = np.atleast_2d(weights.toarray() if hasattr(weights, "toarray") else weights)
+    names: Sequence[Any] = getattr(model, "feature_names_in_", default_names(weights.shape[1]))
+    labels = getattr(model, "classes_", np.arange(len(weights)))
+    order = np.argsort(-np.abs(weights), axis=None)[:_MAX_FEATURES]
+    indices = zip(*np.unravel_index(order, weights.shape), strict=True)
     values = [
-        (str(names[j]) if len(found) == 1 else f"{labels[i]}: {names[j]}", float(found[i, j]))
-        for i, j in places
+        (str(names[j]) if len(weights) == 1 else f"{labels[i]}: {names[j]}", float(weights[i, j]))
+        for i, j in indices
     ]
     return {"title": title, "kind": kind, "values": values}

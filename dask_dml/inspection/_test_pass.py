@@ -1,4 +1,7 @@
-"""One pass over test rows: the scores of all rows, sums by group and by time, and a sample."""
+"""The single pass over the test set that a model report is based on.
+
+It collects the scores of all rows, sums by category and by hour, and a random sample of the rows.
+"""
 
 from __future__ import annotations
 
@@ -33,99 +36,103 @@ from dask_dml._data.dask_collections import (
 from dask_dml._data.dtypes import (
     NUMBER,
     TIME,
+    category_name,
     default_names,
     factorise,
     kind_of,
-    level_name,
     plain_values,
     read_floats,
     read_times,
 )
 from dask_dml._data.inputs import Rows, open_rows, open_with_target
-from dask_dml._data.io.read_frame import are_table_files, open_for
+from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.metrics._evaluate import (
-    ScoredRows,
-    compute_answers,
+    ScoredSamples,
     compute_scores,
-    find_steps,
     flatten_labels,
+    iter_steps,
+    predict_labels,
     score_rows,
     walk_steps,
 )
-from dask_dml.metrics._summary import find_answers, is_known_class, unknown_classes_error
+from dask_dml.metrics._summary import compute_class_indices, is_known_class, unknown_classes_error
 
 _SAMPLE_ROWS, _SAMPLE_SEED = 5_000, 0x5A3B1E07
-# Rows in this process that a thread scores at once.
+# In-memory data is scored in parts of this many rows, one part per thread at a time.
 _PART_ROWS = 250_000
-# Columns with more levels, such as ids, have no groups. Numbers need to have few values.
-_MOST_LEVELS, _MOST_NUMBERS = 1_000, 20
-# Wider matrices are not made dense, so they have no groups and no sample.
-_MOST_COLUMNS = 2_000
+# Columns with more distinct values than this, such as ids, are not used to group the rows. Numeric
+# columns have the lower limit.
+_MAX_CATEGORIES, _MAX_NUMERIC_VALUES = 1_000, 20
+# Wider matrices are not converted to dense tables, so the report has no groups or sample for them.
+_MAX_COLUMNS = 2_000
 MISSING = "missing"
 SUMS = ("rows", "weight", "predicted", "actual", "squares")
 
 
 class FittedSteps:
-    """A fitted model or pipeline, as transformers and a last step that any process can use."""
+    """A fitted model or pipeline, split into its transformers and its last step.
+
+    The steps are copies that can be sent to other processes.
+    """
 
     def __init__(self, model: Any) -> None:
-        *self.first, self.last = map(_without_place, find_steps(model))
+        *self.first, self.last = map(_copy_for_workers, iter_steps(model))
         self.is_classifier: bool = is_classifier(self.last)
-        # `TableVectorizer` knows how text is read.
+        # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         encoder = getattr(self.first[0] if self.first else None, "_encoder", None)
         self._encoders = {each.column: each for each in getattr(encoder, "encoders", ())}
 
-    def choose_columns(self, columns: Iterable[Any]) -> list[Any]:
-        """Return the columns of the fit, if they are known; others may be the target."""
+    def select_columns(self, columns: Iterable[Any]) -> list[Any]:
+        """Return the columns seen during fit, if known. Any other column may be the target."""
         first, columns = self.first[0] if self.first else self.last, [*columns]
-        of_fit = [*getattr(first, "feature_names_in_", columns)]
-        return of_fit if {*of_fit} <= {*columns} else columns
+        fitted_columns = [*getattr(first, "feature_names_in_", columns)]
+        return fitted_columns if {*fitted_columns} <= {*columns} else columns
 
     def encode(self, X: Any) -> Any:
-        """Return what the last step gets."""
+        """Apply the transformers, and return the input of the last step."""
         for step in self.first:
             X = step.transform(X)
         return X
 
-    def find_outputs(self, scores: Array) -> Array:
-        """Return probabilities or predictions that belong to scores, shape (n, K).
+    def compute_outputs(self, scores: Array) -> Array:
+        """Convert scores to probabilities, or to a regressor's predictions, of shape (n, K).
 
-        K is 1 for two classes, whose second one counts. Without probabilities, predicted classes
-        have 1.
+        For binary classification, K is 1 and the column refers to the positive class. A classifier
+        without `predict_proba` gets 1 for the predicted class and 0 for the others.
         """
         if not self.is_classifier:
             return scores.reshape(len(scores), -1)
-        is_binary, found = scores.ndim == 1, np.zeros((len(scores), *scores.shape[1:]))
+        is_binary, outputs = scores.ndim == 1, np.zeros((len(scores), *scores.shape[1:]))
         if hasattr(self.last, "predict_proba"):
-            found[:] = expit(scores) if is_binary else softmax(scores, axis=1)
+            outputs[:] = expit(scores) if is_binary else softmax(scores, axis=1)
         elif is_binary:
-            found[:] = scores > 0.0
+            outputs[:] = scores > 0.0
         else:
-            found[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
-        return found[:, None] if is_binary else found
+            outputs[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
+        return outputs[:, None] if is_binary else outputs
 
-    def compare(self, scored: ScoredRows) -> tuple[Array, Array]:
-        """Return a predicted and an actual number for each row, whose means should agree.
+    def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
+        """Return a predicted and an actual value per row, whose means agree in a calibrated model.
 
-        These are the predictions and the target of a regressor, the probability of the second of
-        two classes and whether it came, or how sure the model is of its answer and whether that is
-        right.
+        For regression, these are the prediction and the target. For binary classification, they are
+        the probability of the positive class and the 0/1 label. For multiclass, they are the
+        probability of the predicted class and whether that prediction is correct.
         """
-        y, outputs = scored.y, self.find_outputs(scored.scores)
+        y, outputs = scored.y, self.compute_outputs(scored.scores)
         if not self.is_classifier:
             return outputs[:, 0], y.astype(np.float64)
         classes = self.last.classes_
         if len(classes) == 2:
             return outputs[:, 0], (y == classes[1]).astype(np.float64)
-        answers = find_answers(classes, scored.scores, scored.answers)
-        return outputs[np.arange(len(y)), answers], (classes[answers] == y).astype(np.float64)
+        predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
+        return outputs[np.arange(len(y)), predicted], (classes[predicted] == y).astype(np.float64)
 
     def read_times(self, column: pd.Series[Any]) -> Any:
-        """Return the values of a column as times without a zone; None if it has none."""
+        """Return a column as timezone-naive datetimes, or None if it is not a datetime column."""
         encoder: Any = self._encoders.get(str(column.name))
         if getattr(encoder, "kind", "") == "time":
             return read_times(column, encoder.zone, encoder.form)
@@ -134,45 +141,47 @@ class FittedSteps:
         return read_times(column, str(getattr(column.dtype, "tz", None) or "UTC"))
 
     def read_numbers(self, column: pd.Series[Any]) -> Array | None:
-        """Return the values of a column as numbers; None if it has levels."""
+        """Return a column as floats, or None if it is not numeric."""
         encoder: Any = self._encoders.get(str(column.name))
         if getattr(encoder, "kind", "") == "number":
             return read_floats(column, encoder.form)
         return read_floats(column) if kind_of(column) == NUMBER else None
 
 
-def _without_place(step: Any) -> Any:
-    """Return a copy that can be sent to workers, and fits in its process."""
-    found = deepcopy(step) if hasattr(step, "transformers_") else copy(step)
+def _copy_for_workers(step: Any) -> Any:
+    """Return a copy of a step that can be sent to workers, and that refits in process."""
+    copied = deepcopy(step) if hasattr(step, "transformers_") else copy(step)
     for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
-        if name in vars(found):
-            setattr(found, name, value)
-    for each in walk_steps(found):
-        if hasattr(each, "_schema"):  # a partition or a constant column is not a real batch
+        if name in vars(copied):
+            setattr(copied, name, value)
+    for each in walk_steps(copied):
+        # Checks for too many missing or rare values are turned off, because a single partition or a
+        # column set to a constant is not a representative batch.
+        if hasattr(each, "_schema"):
             each._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in each._schema.items()}
-    if "runtime" in vars(found):
-        found.runtime = Runtime(client="local")
-    return found
+    if "runtime" in vars(copied):
+        copied.runtime = Runtime(client="local")
+    return copied
 
 
 class Sample(NamedTuple):
-    """Random rows as a table, with their targets."""
+    """A random sample of the test set, as a DataFrame, with its targets."""
 
     table: pd.DataFrame
     y: NDArray[Any]
-    rebuild: Callable[[pd.DataFrame], Any]  # makes of a table what the model takes
+    rebuild: Callable[[pd.DataFrame], Any]  # converts a table to the model's input type
 
 
 @dataclass(frozen=True)
-class TestedRows:
-    """Everything that a report needs of test rows.
+class EvaluationData:
+    """Everything that a report needs to know about the test set.
 
-    ``groups`` has the `SUMS` of each level by column, and ``times`` those of each hour of the
-    column ``time``.
+    ``groups`` maps each column to a table of the `SUMS` for each of its categories. ``times`` holds
+    the same sums for each hour of the datetime column named by ``time``.
     """
 
-    scored: ScoredRows
-    # Targets of the rows that do not count: missing ones, and classes that the model does not know.
+    scored: ScoredSamples
+    # These are the targets of the excluded rows: missing values, and classes unknown to the model.
     left_out: NDArray[Any] = field(default_factory=lambda: np.empty(0))
     groups: dict[str, pd.DataFrame] | None = None
     time: str = ""
@@ -181,41 +190,42 @@ class TestedRows:
 
 
 class _Part(NamedTuple):
-    scored: ScoredRows
+    scored: ScoredSamples
     groups: dict[str, pd.DataFrame | None]
     times: dict[str, pd.DataFrame]
-    ranks: Array  # random numbers of the sampled rows
+    ranks: Array  # the random sort keys of the sampled rows
     table: pd.DataFrame | None
     y: NDArray[Any]
-    like: Any  # the first row, as the model takes it
+    like: Any  # the first row, as an example of the model's input type
 
 
-# The scored rows of a part (None if there are none), and the targets of the rows that are left out.
+# A part yields its results (None if no row could be scored) and the targets of its excluded rows.
 _Outcome = tuple[_Part | None, NDArray[Any]]
 
 
-def try_model(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> TestedRows:
-    """Apply a model to test rows, reading them once; see `dask_dml.write_report`."""
-    X, y = open_with_target(open_for(model, X).frame if are_table_files(X) else X, y)
+def run_test_pass(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> EvaluationData:
+    """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
+    X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
-    if hasattr(opened.dataset, "owners"):  # only scores may leave their owners
-        return TestedRows(score_rows(model, opened.dataset, y, sample_weight))
+    # Only scores may leave the parties, so federated data gets no groups and no sample.
+    if hasattr(opened.dataset, "owners"):
+        return EvaluationData(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
-        raise DataError("write_report needs the target of X: give y as well, or leave out X")
+        raise DataError("write_report needs the target of X: pass y as well, or omit X")
     target, weight = opened.target_and_weight(model)
-    steps, names = FittedSteps(model), _names(opened)
+    steps, names = FittedSteps(model), _get_column_names(opened)
     test = partial(_test_part, steps, names)
-    found = [*(_test_lazy if opened.is_lazy else _test_local)(test, opened, target, weight)]
-    parts = [part for part, _ in found if part is not None]
-    left_out = np.concatenate([np.empty(0, object), *(labels for _, labels in found)])
+    outcomes = [*(_test_lazy if opened.is_lazy else _test_local)(test, opened, target, weight)]
+    parts = [part for part, _ in outcomes if part is not None]
+    left_out = np.concatenate([np.empty(0, object), *(labels for _, labels in outcomes)])
     if parts:
         return replace(_join(names, parts), left_out=left_out)
     if len(unknown := left_out[pd.notna(left_out)]):
         raise unknown_classes_error(steps.last.classes_, unknown)
-    raise DataError("X has no rows with a target: give test rows whose y is known")
+    raise DataError("X has no rows with a target: pass a test set whose y is known")
 
 
-def _names(rows: Rows) -> list[Any]:
+def _get_column_names(rows: Rows) -> list[Any]:
     columns = getattr(rows.X, "columns", None)
     if columns is not None:
         return [*columns]
@@ -235,8 +245,8 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
         given = None if weight is None else weight[part]
-        found: _Outcome = test(len(starts), start, _safe_indexing(X, part), y[part], given)
-        return found
+        outcome: _Outcome = test(len(starts), start, _safe_indexing(X, part), y[part], given)
+        return outcome
 
     with ThreadPoolExecutor(n_cores()) as pool:
         yield from pool.map(test_from, starts)
@@ -248,7 +258,7 @@ def _test_lazy(test: Any, rows: Rows, y: Any, weight: Any) -> list[_Outcome]:
     columns = [chunks.ravel() for chunks in delayed_chunks(*arrays.values())]
     chunks = dict(zip(arrays, columns, strict=True))
     n_parts = len(chunks["X"])
-    # Workers get the model once.
+    # The model is a task of its own, so that it is sent to each worker only once.
     shared = delayed(unchanged, pure=False)(partial(test, n_parts))
     apply = delayed(call, pure=False)
     weights = chunks.get("sample_weight", [None] * n_parts)
@@ -266,65 +276,69 @@ def _test_part(
     y: NDArray[Any],
     weight: Array | None,
 ) -> _Outcome:
-    """Score the rows of a part whose target is there, and is a class that the model knows."""
+    """Score one part, excluding rows whose target is missing or is an unknown class."""
     y = flatten_labels(steps.last, y)
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
     if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
         is_known &= is_known_class(steps.last.classes_, y)
-    left_out = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
-    if len(left_out):
+    excluded = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
+    if len(excluded):
         X, y = _safe_indexing(X, is_known), y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
-        return None, left_out
-    if type(X) is CategoricalBlock:  # which models would make dense
+        return None, excluded
+    # Models would convert a plain `CategoricalBlock` to a dense matrix.
+    if type(X) is CategoricalBlock:
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
     scores = np.asarray(compute_scores(steps.last, encoded))
-    scored = ScoredRows(y, scores, weight, compute_answers(steps.last, encoded))
+    scored = ScoredSamples(y, scores, weight, predict_labels(steps.last, encoded))
     table = None if y.ndim > 1 else _as_table(X, names)
     groups: dict[str, pd.DataFrame | None] = {}
     times: dict[str, pd.DataFrame] = {}
     if table is None:
-        return _Part(scored, groups, times, np.empty(0), None, y, None), left_out
+        return _Part(scored, groups, times, np.empty(0), None, y, None), excluded
     predicted, actual = steps.compare(scored)
     terms = [predicted, actual, (predicted - actual) ** 2]
-    add = partial(_add_up, [None, weight, *(t if weight is None else weight * t for t in terms)])
-    chosen = steps.choose_columns(table.columns)
+    add = partial(
+        _sum_by_code, [None, weight, *(t if weight is None else weight * t for t in terms)]
+    )
+    chosen = steps.select_columns(table.columns)
     for name in table.columns:
         column = table[name]
         hours = steps.read_times(column)
         if hours is not None:
             if not times:
-                found, codes = np.unique(hours.astype("M8[h]"), return_inverse=True)
-                times[str(name)] = add(codes, found)
+                distinct_hours, codes = np.unique(hours.astype("M8[h]"), return_inverse=True)
+                times[str(name)] = add(codes, distinct_hours)
             continue
         if name in chosen:
-            groups[str(name)] = _find_groups(column, add)
-    # The smallest ranks of all parts are a random sample of all rows. Example data is often drawn
-    # with a seed such as 0, whose numbers would sort the rows by their first column.
+            groups[str(name)] = _sum_by_category(column, add)
+    # Each row gets a random key, and the rows with the smallest keys across all parts form a
+    # uniform sample. The seed is deliberately unusual: example data is often generated with a seed
+    # such as 0, and reusing that stream would order the rows by their first column.
     ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
     like, table = _safe_indexing(X, slice(1)), table[chosen].iloc[kept]
-    return _Part(scored, groups, times, ranks[kept], table, y[kept], like), left_out
+    return _Part(scored, groups, times, ranks[kept], table, y[kept], like), excluded
 
 
-def _find_groups(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
-    """Return the sums of each level of a column; None if there are too many."""
+def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
+    """Return the `SUMS` for each category of a column, or None if it has too many categories."""
     is_number = kind_of(column) == NUMBER
-    if is_number and column.iloc[:_MOST_LEVELS].nunique() > _MOST_NUMBERS:
+    if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
         return None
-    codes, levels = factorise(column)
-    if len(levels) > (_MOST_NUMBERS if is_number else _MOST_LEVELS):
+    codes, categories = factorise(column)
+    if len(categories) > (_MAX_NUMERIC_VALUES if is_number else _MAX_CATEGORIES):
         return None
-    sums: pd.DataFrame = add(codes + 1, [MISSING, *map(level_name, levels)])
+    sums: pd.DataFrame = add(codes + 1, [MISSING, *map(category_name, categories)])
     return sums[sums["rows"] > 0]
 
 
-def _add_up(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
-    """Return the `SUMS` of the rows with each code, given the terms of each; None stands for 1."""
+def _sum_by_code(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
+    """Sum each of ``terms`` by code, giving the `SUMS` table. A term of None counts the rows."""
     sums = {
         name: np.bincount(codes, values, len(names))
         for name, values in zip(SUMS, terms, strict=True)
@@ -332,21 +346,22 @@ def _add_up(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFra
     return pd.DataFrame(sums, index=pd.Index(names))
 
 
-def _join(names: Sequence[Any], parts: Sequence[_Part]) -> TestedRows:
+def _join(names: Sequence[Any], parts: Sequence[_Part]) -> EvaluationData:
     columns = zip(*(part.scored for part in parts), strict=True)
-    scored = ScoredRows._make(None if c[0] is None else np.concatenate(c) for c in columns)
+    scored = ScoredSamples._make(None if c[0] is None else np.concatenate(c) for c in columns)
     if any(part.table is None for part in parts):
-        return TestedRows(scored)
+        return EvaluationData(scored)
     groups = {}
     for name in parts[0].groups:
-        found = [part.groups.get(name) for part in parts]
-        if all(sums is not None for sums in found):
-            groups[name] = pd.concat(found).groupby(level=0).sum()
+        part_sums = [part.groups.get(name) for part in parts]
+        if all(sums is not None for sums in part_sums):
+            groups[name] = pd.concat(part_sums).groupby(level=0).sum()
     time = next(iter(parts[0].times), "")
     times = [part.times[time] for part in parts if time in part.times]
     by_hour = pd.concat(times).groupby(level=0).sum() if times else None
     ranks = np.concatenate([part.ranks for part in parts])
-    kept = np.argsort(ranks)[:_SAMPLE_ROWS]  # in random order, so that its first rows are a sample
+    # The sample stays in random order, so that any prefix of it is a random sample too.
+    kept = np.argsort(ranks)[:_SAMPLE_ROWS]
     table = pd.concat([part.table for part in parts], ignore_index=True)
     rebuild = partial(_from_table, like=parts[0].like, names=names)
     sample = Sample(
@@ -354,16 +369,16 @@ def _join(names: Sequence[Any], parts: Sequence[_Part]) -> TestedRows:
         np.concatenate([part.y for part in parts])[kept],
         rebuild,
     )
-    return TestedRows(scored, groups=groups, time=time, times=by_hour, sample=sample)
+    return EvaluationData(scored, groups=groups, time=time, times=by_hour, sample=sample)
 
 
-# -- rows as tables, and back -------------------------------------------------------------------
+# -- conversion to and from DataFrames ----------------------------------------------------------
 
 
 def _as_table(X: Any, names: Any) -> Any:
-    """Return a block of rows as a DataFrame, with the columns as people know them.
+    """Convert a block to a DataFrame with its original columns, before any one-hot encoding.
 
-    None if there are too many.
+    Returns None if the block is a matrix with too many columns.
     """
     if isinstance(X, pd.DataFrame):
         return X
@@ -371,13 +386,13 @@ def _as_table(X: Any, names: Any) -> Any:
         return pd.DataFrame({names[0]: X})
     if isinstance(X, CategoricalBlock):
         return as_table(X, names)
-    if X.shape[1] > _MOST_COLUMNS:
+    if X.shape[1] > _MAX_COLUMNS:
         return None
     return pd.DataFrame(X.toarray() if hasattr(X, "toarray") else X, columns=names)
 
 
 def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:
-    """Make what a model takes of a table that `_as_table` has made of such rows."""
+    """Invert `_as_table`: convert a DataFrame back to the same type as ``like``."""
     if isinstance(like, pd.DataFrame):
         return table
     if np.ndim(like) == 1:
@@ -389,5 +404,5 @@ def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:
         block = np.stack(codes, axis=1).astype(np.int32)
         sizes = tuple(len(table[name].cat.categories) for name in table.columns[n_numbers:])
         return NamedBlock(numbers, block, sizes, pd.Index(names, dtype=object))
-    found = table.to_numpy()
-    return scipy.sparse.csr_array(found) if scipy.sparse.issparse(like) else found
+    values = table.to_numpy()
+    return scipy.sparse.csr_array(values) if scipy.sparse.issparse(like) else values

@@ -1,4 +1,4 @@
-"""The bases of the linear estimators, whose subclasses formulate the optimisation problem."""
+"""Base classes for the linear estimators. Each subclass defines its own optimisation problem."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from dask_dml._base.persistence import Ownership
 from dask_dml._data.block_source import Source
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._engine.data_summary import Survey, TargetEncoder, TargetKind
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind
 from dask_dml._engine.fault_events import DISAGREE, DISAGREE_ADVICE
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, DISAGREEING, INEXACT, STALLED, VANISHED
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._fit import sample_share, solve
-from dask_dml.linear_model._leakage import find_telling_columns
+from dask_dml.linear_model._fit import choose_sample_fraction, solve
+from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.queries import (
-    LinearSurvey,
-    LinearSurveyQuery,
+    LinearDataSummary,
+    LinearDataSummaryQuery,
     check_blocks,
 )
-from dask_dml.linear_model._predict import Finish, FittedLinearModel, mean_of_rows, plain_scores
+from dask_dml.linear_model._predict import Finish, FittedLinearModel, mean_of_rows, squeeze_outputs
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
 from dask_dml.linear_model._solvers.protocol import Minimiser, SolverState
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd", "sgd")
-# Solvers of scikit-learn and dask-ml are accepted; each selects one of ours.
+# Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.
 _OTHER_SOLVERS = {
     "admm": "auto",
     "gradient_descent": "gd",
@@ -61,53 +61,57 @@ _OTHER_SOLVERS = {
     "svd": "auto",
 }
 
-# Bounds of relative gaps include rounding errors of this size, which alone cause no warning.
+# The bound on the relative gap includes rounding errors of about this size, so a gap below it never
+# triggers a warning.
 _ROUNDING = 1e-12
-# A model whose objective is below this share of that at the start may have seen the target.
-_TOO_GOOD = 0.1
+# If the objective falls below this fraction of its initial value, the fit is suspiciously good and
+# is checked for target leakage.
+_LEAKAGE_THRESHOLD = 0.1
 _ADVICE = {
-    VANISHED: "Every row is fitted exactly, and other coefficients may do so too: add a penalty "
-    "for a unique solution",
+    VANISHED: "Every sample is fitted exactly, so the coefficients may not be unique: add a "
+    "penalty for a unique solution",
     INEXACT: "Trimmed means need rows in random order, and blocks with many more rows than "
-    "columns: give X in larger chunks, or use the default aggregation",
-    BIASED: "Peers with unlike rows agree on the optimum only with Runtime(rule='tracking')",
+    "columns: pass X in larger chunks, or use the default aggregation",
+    BIASED: "Peers with differently distributed data converge to the optimum only with "
+    "Runtime(rule='tracking')",
 }
 
 
 @with_parameters
 class LinearEstimator(RunParameters, FittedLinearModel):
-    """Base of the linear estimators.
+    """Base class for the linear estimators.
 
-    A subclass has a `_target_kind`, and implements `_formulate`.
+    Subclasses must set `_target_kind` and implement `_formulate`.
 
     Parameters
     ----------
     fit_intercept : bool
+        Whether to fit an intercept.
     tol : float
-        Relative gap to reach: (objective - optimum) / objective.
+        Tolerance on the relative optimality gap, (objective - optimum) / objective.
     max_iter : int
         Maximum number of iterations. If ``solver="auto"`` chooses L-BFGS for a large penalised
-        model, the value 100 (the default) is raised to 1,000.
+        model, the default value of 100 is raised to 1,000.
 
     Attributes
     ----------
     owner_columns_ : dict of str to (int, int)
-        First column of each owner, and the one after its last, if the columns have owners.
+        The (start, stop) range of each party's columns, if the columns are split between parties.
     gap_ : float
-        Upper bound of (objective - optimum) / objective; nan if there is none.
+        Upper bound on (objective - optimum) / objective, or NaN if no bound is available.
     """
 
     fit_intercept: bool = True
     tol: PositiveOrInf = 1e-8
     max_iter: Count | None = 100
 
-    # Whether coefficients for a y of shape (n, 1) have shape (1, p), and not (p,).
+    # Whether a y of shape (n, 1) gives `coef_` the shape (1, p) rather than (p,).
     _keeps_column: ClassVar[bool] = False
-    # Whether the optimum of a sample is the first point.
+    # Whether to initialise the solver by first fitting a random subsample.
     _starts_from_sample: ClassVar[bool] = True
-    # Whether each worker needs whole rows, whatever the arguments.
+    # Whether the estimator always needs all the columns of a row on the same worker.
     _needs_whole_rows: ClassVar[bool] = False
-    # Advice for the warning, by the solver's reason for stopping.
+    # Maps the solver's stopping reason to the advice given in the convergence warning.
     _advice: ClassVar[dict[str, str]] = {}
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
@@ -116,11 +120,13 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Features of shape (n, p), or a dataset, which brings its own y and weights.
-        y : array-like, dask array or Series of shape (n,), optional
-            Target; left out with a dataset. Some regressors take several, shape (n, T).
-        sample_weight : array-like, dask array or Series of shape (n,), optional
-            Weights, finite and not negative.
+            Training data of shape (n_samples, n_features), or a dataset that includes its own
+            target and sample weights.
+        y : array-like, dask array or Series of shape (n_samples,), optional
+            Target values. Omit this if X is a dataset. Some regressors also accept multiple
+            targets, with shape (n_samples, n_targets).
+        sample_weight : array-like, dask array or Series of shape (n_samples,), optional
+            Sample weights, which must be finite and non-negative.
 
         Returns
         -------
@@ -129,16 +135,16 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         Raises
         ------
         DataError
-            If the data cannot be fitted; the message names the block and the column.
+            If the data is invalid. The message names the block and the column.
         IncompatibleError
-            If arguments do not go together, which is checked before any data is read, or if the
-            checkpoint belongs to another fit.
+            If the parameters are incompatible, which is checked before any data is read, or if the
+            checkpoint belongs to a different fit.
         ClusterError
             If the cluster cannot run a fit.
         FitError
-            If the fit started and could not finish.
+            If the fit started but could not finish.
         StoreError
-            If a checkpoint cannot be written, or is of another version.
+            If a checkpoint cannot be written, or has a different version.
         """
         self._check_arguments()
         plan, is_auto = self._runtime().plan, self._method == "auto"
@@ -149,8 +155,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             outcomes = self._minimise(run)
         self._set_solutions(outcomes)
         source = run.source
-        certain = [bound_rounding(outcome, source.feature_names) for outcome in outcomes]
-        state, advice = max(certain, key=_uncertainty)
+        bounded = [bound_rounding(outcome, source.feature_names) for outcome in outcomes]
+        state, advice = max(bounded, key=_uncertainty)
         self.gap_ = float(state.gap)
         self.n_passes_ = float(outcomes[-1].passes)
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
@@ -158,18 +164,22 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self._ownership, self._slice_owner = None, None
         if isinstance(X, OwnedDataset):
             columns = {owner.name: owner.columns for owner in X.owners}
-            self._ownership = Ownership(run.run_id, columns, X.of_target.name)
-        is_whole = source.columns.n_parts == 1
-        self._warn_unless_certain(state, advice, "newton" if is_whole else "block-newton")
-        if self._target_kind is TargetKind.CLASSES and not source.columns.is_owned and is_whole:
-            self._warn_of_telling_columns(source)
+            self._ownership = Ownership(run.run_id, columns, X.target_party.name)
+        has_whole_rows = source.columns.n_parts == 1
+        self._warn_unless_converged(state, advice, "newton" if has_whole_rows else "block-newton")
+        if (
+            self._target_kind is TargetKind.CLASSES
+            and not source.columns.is_owned
+            and has_whole_rows
+        ):
+            self._warn_about_leakage(source)
         return self
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
-        """Set the fitted attributes from the fits of all columns of y."""
+        """Set the fitted attributes, given one outcome per column of y."""
         solutions = [outcome.problem.coefficients(outcome.state.point) for outcome in outcomes]
         coef, intercept = (np.concatenate(parts) for parts in zip(*solutions, strict=True))
-        if outcomes[0].problem.survey.targets:
+        if outcomes[0].problem.summary.targets:
             self.coef_ = coef if len(coef) > 1 or self._keeps_column else coef[0]
             self.intercept_ = intercept if self.fit_intercept else 0.0
         else:
@@ -177,32 +187,36 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         n_iter = [max(int(outcome.state.n_iter), 1) for outcome in outcomes]
         self.n_iter_: Any = n_iter[0] if len(n_iter) == 1 else np.array(n_iter)
 
-    def _warn_of_telling_columns(self, source: Source) -> None:
-        """Name columns that give the target away, if a fit was so good that there may be some."""
+    def _warn_about_leakage(self, source: Source) -> None:
+        """If the fit is suspiciously good, warn about any features that leak the target."""
         objective = self.history_["objective"]
-        if objective.iloc[-1] > _TOO_GOOD * objective.max():
+        if objective.iloc[-1] > _LEAKAGE_THRESHOLD * objective.max():
             return
         block = source.loaders()[0]()
-        if found := find_telling_columns(block.X, block.y, source.feature_names):
+        if leaky := detect_leaky_features(block.X, block.y, source.feature_names):
             warnings.warn(
-                f"{', '.join(map(repr, found))} alone can tell the classes apart, without an "
-                "exception in thousands of rows. Leave out what is not known yet when you predict",
+                f"{', '.join(map(repr, leaky))} alone can separate the classes perfectly in "
+                "thousands of rows, which suggests target leakage. Drop features that are not "
+                "available at prediction time",
                 UserWarning,
                 stacklevel=3,
             )
 
-    def _warn_unless_certain(self, state: SolverState, advice: str, better: str) -> None:
+    def _warn_unless_converged(self, state: SolverState, advice: str, better_solver: str) -> None:
         name = f"{type(self).__name__}(solver={self.solver!r})"
         if state.reason != CONVERGED:
-            more = "Increase the number of iterations: raise max_iter"
+            default_advice = "Increase the number of iterations: raise max_iter"
             if self._method in ("lbfgs", "gd", "sgd"):
-                more += f", or use solver={better!r}"
+                default_advice += f", or use solver={better_solver!r}"
             evidence = self.faults_.loc[self.faults_["kind"] == DISAGREE, "evidence"]
-            found = {STALLED: advice, DISAGREEING: f"{'; '.join(evidence)}: {DISAGREE_ADVICE}"}
+            specific_advice = {
+                STALLED: advice,
+                DISAGREEING: f"{'; '.join(evidence)}: {DISAGREE_ADVICE}",
+            }
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
                 f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
-                f"{(self._advice | _ADVICE | found).get(state.reason, more)}"
+                f"{(self._advice | _ADVICE | specific_advice).get(state.reason, default_advice)}"
             )
         elif (
             self._has_gap_bound()
@@ -210,11 +224,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             and np.isfinite(state.value)
             and not state.gap <= max(self.tol, _ROUNDING)
         ):
-            known = "nothing bounds its relative gap"
+            gap_text = "its relative gap is unknown"
             if np.isfinite(state.gap):
-                known = f"its relative gap is only known to be below {state.gap:.1e}"
+                gap_text = f"its relative gap is only known to be below {state.gap:.1e}"
             message = (
-                f"{name} stopped where rounding errors hide further progress, and {known}, not "
+                f"{name} stopped because rounding errors prevent further progress; {gap_text}, not "
                 f"below tol={self.tol:g}: {advice}"
             )
         else:
@@ -224,58 +238,71 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     # -- solving ----------------------------------------------------------------------------
 
     def _minimise(self, run: Run) -> list[Outcome]:
-        """Survey the rows, then solve the optimisation problem of each column of y."""
+        """Summarise the data, then solve the optimisation problem for each column of y."""
         source, plan = run.source, run.plan
         if plan.is_trimmed:
             check_blocks(len(source.row_chunks))
-        is_whole = source.columns.n_parts == 1
-        # The optimum of a sample is the first point, unless a warm start gives a better one.
-        is_sampled = is_whole and self._method == "auto" and not self._is_warm()
-        share = self._sample_share(source) if is_sampled and not plan.is_trimmed else 0.0
-        has_moments = len(source.feature_names) <= self._most_moments()
-        with_moments = is_whole and plan.is_default and has_moments
-        survey = self._survey(run, share, with_moments)
+        has_whole_rows = source.columns.n_parts == 1
+        # Initialise from a fit to a subsample, unless a warm start provides a better initial point.
+        is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
+        fraction = (
+            self._choose_sample_fraction(source) if is_sampled and not plan.is_trimmed else 0.0
+        )
+        has_moments = len(source.feature_names) <= self._max_moment_features()
+        with_moments = has_whole_rows and plan.is_default and has_moments
+        summary = self._summarize_data(run, fraction, with_moments)
         outcomes: list[Outcome] = []
-        for total in survey.total.split_targets():
+        for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
             problem = self._formulate(weighted)
-            start, solver = self._first_point(problem), self._only_solver(problem)
+            start, solver = self._initial_point(problem), self._required_solver(problem)
             passes = outcomes[-1].passes if outcomes else 1.0
-            surveyed = replace(survey, total=total)
+            target_summary = replace(summary, total=total)
             outcomes.append(
-                solve(problem, encoder, start, solver or self._method, run, surveyed, share, passes)
+                solve(
+                    problem,
+                    encoder,
+                    start,
+                    solver or self._method,
+                    run,
+                    target_summary,
+                    fraction,
+                    passes,
+                )
             )
         return outcomes
 
-    def _survey(
-        self, run: Run, share: float = 0.0, with_moments: bool = False
-    ) -> RoundResult[LinearSurvey]:
+    def _summarize_data(
+        self, run: Run, fraction: float = 0.0, with_moments: bool = False
+    ) -> RoundResult[LinearDataSummary]:
         kind, names = self._target_kind, run.source.feature_names
-        return run.survey(LinearSurveyQuery(kind, names, share, with_moments))
+        return run.summarize(LinearDataSummaryQuery(kind, names, fraction, with_moments))
 
-    def _sample_share(self, source: Source) -> float:
-        """Choose the share of the rows that are solved first, in this process.
+    def _choose_sample_fraction(self, source: Source) -> float:
+        """Choose the fraction of rows to subsample and fit first in this process; 0 for none.
 
-        Rows that have owners do not come here, and proximal methods draw samples of their own.
+        There is no subsample for federated data, whose rows must stay with their parties, or for
+        proximal methods, which draw their own subsamples.
         """
         if not self._starts_from_sample or self._needs_newton or source.columns.is_owned:
             return 0.0
         n_rows = sum(source.row_chunks)
         row_nbytes = sum(source.block_nbytes) / n_rows
-        return sample_share(n_rows, len(source.feature_names), row_nbytes)
+        return choose_sample_fraction(n_rows, len(source.feature_names), row_nbytes)
 
     def _expected_rounds(self, source: Source) -> int:
-        is_known = len(source.feature_names) <= self._most_moments()
+        is_known = len(source.feature_names) <= self._max_moment_features()
         return 1 if is_known else super()._expected_rounds(source)
 
     def _is_warm(self) -> bool:
-        return self.warm_start and hasattr(self, "intercept_")  # one owner's slice may lack it
+        # The part of a model that one party holds may have no intercept.
+        return self.warm_start and hasattr(self, "intercept_")
 
-    def _first_point(self, problem: Problem) -> Array:
-        """Return the last solution with ``warm_start``, otherwise the constant model."""
+    def _initial_point(self, problem: Problem) -> Array:
+        """Return the previous solution if warm-starting, otherwise the intercept-only model."""
         if self._is_warm():
             coef, intercept = np.atleast_2d(self.coef_), np.atleast_1d(self.intercept_)
-            n_targets, target = len(problem.survey.targets), problem.survey.target
+            n_targets, target = len(problem.summary.targets), problem.summary.target
             if n_targets and n_targets == len(coef):
                 coef = coef[[target]]
                 intercept = np.broadcast_to(intercept, n_targets)[[target]]
@@ -285,33 +312,33 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     # -- the objective, which subclasses define ---------------------------------------------
 
-    def _formulate(self, survey: Survey) -> Problem:
-        """Return the optimisation problem for surveyed rows."""
+    def _formulate(self, summary: DataSummary) -> Problem:
+        """Build the optimisation problem from the data summary."""
         raise NotImplementedError
 
-    def _encode_target(self, survey: Survey) -> tuple[Survey, TargetEncoder]:
-        """Return the survey as the objective weights the rows, and the encoder of the target."""
-        return survey, TargetEncoder(column=survey.target)
+    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, TargetEncoder]:
+        """Return the data summary with any class weights applied, and the target encoder."""
+        return summary, TargetEncoder(column=summary.target)
 
-    def _only_solver(self, problem: Problem) -> Minimiser[Any] | None:
-        """Return the only solver that suits the problem; None leaves the choice to `solver`."""
+    def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
+        """Return the solver that this problem requires, or None to use the `solver` parameter."""
         return None
 
-    def _most_moments(self) -> int:
-        """Return the number of columns up to which second moments suffice for a solution."""
+    def _max_moment_features(self) -> int:
+        """Return the maximum number of features for which to solve from second moments alone."""
         return 0
 
     def _has_gap_bound(self) -> bool:
-        """Whether solvers can bound the gap of this objective."""
+        """Whether the solvers can bound the optimality gap of this objective."""
         return True
 
     @property
     def _needs_newton(self) -> tuple[str, str] | None:
-        """The argument by which only Newton's method suits, and what other solvers lack for it."""
+        """The parameter that requires Newton's method and why other solvers fail, or None."""
         return None
 
     def _whole_rows_reason(self) -> str:
-        """Name the argument or estimator that needs whole rows on one worker; "" if none does."""
+        """Name the estimator or parameter that needs whole rows on one worker, or return ""."""
         if self._needs_whole_rows:
             return type(self).__name__
         return f"{type(self).__name__}(solver='newton')" if self._method == "newton" else ""
@@ -320,7 +347,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     @property
     def _method(self) -> str:
-        """Our name of the solver that the argument selects."""
+        """The name in `OWN_SOLVERS` that the `solver` parameter maps to."""
         return _OTHER_SOLVERS.get(self.solver, self.solver)
 
     def _check_arguments(self) -> None:
@@ -328,14 +355,14 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         if not (isinstance(solver, str) and solver in {*OWN_SOLVERS, *_OTHER_SOLVERS}):
             raise IncompatibleError(
                 f"{name}(solver={solver!r}) is not a solver: use one of "
-                f"{', '.join(OWN_SOLVERS)}, or a name of scikit-learn's or dask-ml's"
+                f"{', '.join(OWN_SOLVERS)}, or a solver name from scikit-learn or dask-ml"
             )
         super()._check_arguments()
         if self._needs_newton and self._method not in ("auto", "newton"):
-            argument, lack = self._needs_newton
+            argument, requirement = self._needs_newton
             raise IncompatibleError(
                 f"{name}({argument}={getattr(self, argument)!r}, solver={solver!r}): this solver "
-                f"{lack}; use solver='auto'"
+                f"{requirement}; use solver='auto'"
             )
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
@@ -343,7 +370,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         if plan.transport == "udp" or plan.compression is not None:
             lossy = "transport='udp'" if plan.transport == "udp" else "compression='int8'"
             raise IncompatibleError(
-                f"{name} needs exact gradients, and {lossy} loses some of them: leave it out, or "
+                f"{name} needs exact gradients, and {lossy} is lossy: remove that option, or "
                 "use SGDClassifier or SGDRegressor"
             )
         reasons = {
@@ -357,16 +384,17 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
 @with_parameters
 class SolverParameters:
-    """Parameters of the estimators that fit one model.
+    """Solver parameters shared by the estimators that fit a single model.
 
     Parameters
     ----------
     solver : {"auto", "newton", "block-newton", "lbfgs", "gd", "sgd"}
-        "auto" is Newton's method, or L-BFGS for many coefficients. For columns of several owners it
-        is L-BFGS, mostly preconditioned with the Hessian of each owner's columns, "block-newton".
-        The names of scikit-learn's and dask-ml's solvers are accepted, and select one of these.
+        "auto" uses Newton's method, or L-BFGS if there are many coefficients. If the columns are
+        split between parties, it uses L-BFGS, usually preconditioned with the Hessian of each
+        party's columns ("block-newton"). Solver names from scikit-learn and dask-ml are also
+        accepted, and are mapped to one of these.
     warm_start : bool
-        Start from the coefficients of the last fit, unless there is a checkpoint.
+        Whether to start from the coefficients of the previous fit. A checkpoint takes precedence.
     """
 
     solver: str = "auto"
@@ -374,39 +402,42 @@ class SolverParameters:
 
 
 class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
-    """Base of the linear classifiers.
+    """Base class for the linear classifiers.
 
     Attributes
     ----------
-    coef_ : ndarray of shape (1, p), or (K, p) for K > 2 classes
-    intercept_ : ndarray of shape (1,) or (K,)
-    classes_ : ndarray of shape (K,)
+    coef_ : ndarray of shape (1, n_features) or (n_classes, n_features)
+        Coefficients of the features. There is a single row for binary targets.
+    intercept_ : ndarray of shape (1,) or (n_classes,)
+    classes_ : ndarray of shape (n_classes,)
     """
 
     _target_kind = TargetKind.CLASSES
 
     def decision_function(self, X: Any) -> Any:
-        """Compute ``X @ coef_.T + intercept_``; the largest score decides the label.
+        """Compute the confidence scores ``X @ coef_.T + intercept_``.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Shape (n, p).
+            Samples of shape (n_samples, n_features).
 
         Returns
         -------
-        ndarray or dask array of shape (n,), or (n, K) for K > 2 classes
+        ndarray or dask array of shape (n_samples,) or (n_samples, n_classes)
+            The class with the highest score is predicted. For binary targets there is one score per
+            sample, and a positive score predicts ``classes_[1]``.
         """
-        return self._map_scores(X, plain_scores, np.float64)
+        return self._map_raw_predictions(X, squeeze_outputs, np.float64)
 
     def _prediction(self) -> tuple[Finish, Any]:
-        return partial(_find_labels, self.classes_), self.classes_.dtype
+        return partial(_predict_labels, self.classes_), self.classes_.dtype
 
     score = LinearEstimator.score
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
-            keep = self._keep_with_owners(X)
+            keep = self._pin_to_parties(X)
             return self._compute_score(X, mean_of_rows(self.predict(X) == y, weight, keep))
         return float(ClassifierMixin.score(self, X, y, weight))
 
@@ -414,37 +445,39 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         super()._set_solutions(outcomes)
         (outcome,) = outcomes
         self.coef_, self.intercept_ = outcome.problem.coefficients(outcome.state.point)
-        self.classes_ = np.asarray(outcome.problem.survey.classes)
+        self.classes_ = np.asarray(outcome.problem.summary.classes)
 
 
-def _find_labels(classes: NDArray[Any], scores: Array) -> NDArray[Any]:
-    is_binary = scores.shape[1] == 1
-    return np.asarray(classes[(scores[:, 0] > 0.0) * 1 if is_binary else scores.argmax(axis=1)])
+def _predict_labels(classes: NDArray[Any], raw_prediction: Array) -> NDArray[Any]:
+    is_binary = raw_prediction.shape[1] == 1
+    return np.asarray(
+        classes[(raw_prediction[:, 0] > 0.0) * 1 if is_binary else raw_prediction.argmax(axis=1)]
+    )
 
 
 class LinearRegressor(RegressorMixin, LinearEstimator):
-    """Base of the regressors with a loss of the residuals.
+    """Base class for the linear regressors.
 
     Attributes
     ----------
-    coef_ : ndarray of shape (p,), or (T, p) for a y of T columns
-    intercept_ : float, or ndarray of shape (T,)
+    coef_ : ndarray of shape (n_features,), or (n_targets, n_features) if y is 2D
+    intercept_ : float or ndarray of shape (n_targets,)
     """
 
     _target_kind = TargetKind.NUMBERS
     _starts_from_sample = False
 
-    positive: bool = False  # a parameter of some subclasses
+    positive: bool = False  # some subclasses expose this as a parameter
 
     @property
     def _method(self) -> str:
-        # scikit-learn's Ridge calls its solver for positive coefficients "lbfgs".
+        # scikit-learn's Ridge uses solver="lbfgs" for positive=True, so accept that combination.
         return "auto" if self.positive and self.solver == "lbfgs" else super()._method
 
     @property
     def _needs_newton(self) -> tuple[str, str] | None:
-        lack = "positive", "lacks the proximal step that positive coefficients need"
-        return lack if self.positive else None
+        requirement = "positive", "lacks the proximal step that positive coefficients need"
+        return requirement if self.positive else None
 
     def _whole_rows_reason(self) -> str:
         if self.positive:
@@ -455,6 +488,6 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
 
 
 def _uncertainty(fit: tuple[SolverState, str]) -> tuple[bool, bool, float]:
-    """Sort key by which the least certain fit comes last."""
+    """Sort key that ranks a fit higher the less certain its convergence is."""
     state, _ = fit
     return state.reason != CONVERGED, bool(np.isnan(state.gap)), state.gap

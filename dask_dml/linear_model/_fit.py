@@ -1,7 +1,8 @@
-"""Solves the optimisation problem of an estimator, on all rows or on a random sample of them first.
+"""Solves an estimator's optimisation problem, optionally starting with a random subsample.
 
-The sample comes with the survey and stays in this process. It is solved only as exactly as its
-optimum agrees with that of all rows. Later its Hessians help to solve all rows; see
+The subsample is collected with the data summary and kept in this process. It is solved only to
+within its statistical error, since its optimum merely approximates that of the full data. Its
+Hessians are then used to speed up the fit on all rows; see
 `dask_dml.linear_model._solvers.subsampled`.
 
 References
@@ -24,15 +25,15 @@ from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import TargetEncoder
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
-from dask_dml._engine.query import KnownSums, RoundResult
+from dask_dml._engine.query import PrecomputedSums, RoundResult
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.queries import LinearSurvey
+from dask_dml.linear_model._objective.queries import LinearDataSummary
 from dask_dml.linear_model._objective.request import Ask, Request
 from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_solver, has_short_rows
 from dask_dml.linear_model._solvers.executor_wrappers import (
-    KeptSample,
+    LocalSample,
     PreconditionedSums,
     SampledSums,
     TrimmedMean,
@@ -47,89 +48,94 @@ from dask_dml.linear_model._solvers.minimize import (
 from dask_dml.linear_model._solvers.newton import Newton, ResidualNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
 
-# Share of the rows in a sample, and its largest size.
-_SHARE = 1 / 32
-_SAMPLE_BYTES = 128_000_000
-# Least rows for each coefficient. With fewer, classes separate, and the optimum is far away.
-_ROWS_A_TERM = 25
-# A sample is not worth it if it has more than this share of the rows, or if there are fewer values.
-_LARGEST_SHARE = 1 / 7
-_LEAST_VALUES = 4_000_000
-# Multiplications for the largest Hessian that this process forms in reasonable time.
-_LARGEST_HESSIAN = 6e10
+# Default fraction of the rows in the subsample, and its maximum size in bytes.
+_SAMPLE_FRACTION = 1 / 32
+_MAX_SAMPLE_BYTES = 128_000_000
+# The subsample needs this many rows per coefficient. With fewer, the classes tend to be separable
+# and its optimum is far from that of the full data.
+_MIN_ROWS_PER_TERM = 25
+# Subsampling does not pay off if it needs more than this fraction of the rows, or if X has fewer
+# than `_MIN_VALUES` entries.
+_MAX_SAMPLE_FRACTION = 1 / 7
+_MIN_VALUES = 4_000_000
+# A Hessian that takes more multiplications than this is too slow to form in this process.
+_MAX_HESSIAN_COST = 6e10
 _N_BLOCKS = 4
 _MAX_ITER = 20
-_ASKED_FOR = "asked for by Runtime"
+_REQUESTED = "requested by Runtime"
 
 
-def sample_share(n_rows: int, n_columns: int, row_nbytes: float) -> float:
-    """Choose the share of the rows to draw, given their size; 0 if a sample is not worth it."""
-    drawn = math.floor(min(_SHARE * n_rows, _SAMPLE_BYTES / max(row_nbytes, 1.0)))
-    drawn = max(drawn, _ROWS_A_TERM * (n_columns + 1))
+def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> float:
+    """Choose the fraction of rows to subsample, or return 0 if subsampling would not pay off."""
+    drawn = math.floor(min(_SAMPLE_FRACTION * n_rows, _MAX_SAMPLE_BYTES / max(row_nbytes, 1.0)))
+    drawn = max(drawn, _MIN_ROWS_PER_TERM * (n_columns + 1))
     worth_it = (
-        drawn <= _LARGEST_SHARE * n_rows
-        and drawn * row_nbytes <= _SAMPLE_BYTES
-        and n_rows * n_columns >= _LEAST_VALUES
+        drawn <= _MAX_SAMPLE_FRACTION * n_rows
+        and drawn * row_nbytes <= _MAX_SAMPLE_BYTES
+        and n_rows * n_columns >= _MIN_VALUES
     )
     return drawn / n_rows if worth_it else 0.0
 
 
-def is_worth_solving(problem: Problem, share: float) -> bool:
-    """Whether solving a sample saves time, given its share of the rows.
+def is_worth_solving(problem: Problem, fraction: float) -> bool:
+    """Whether it saves time to first solve a subsample with this fraction of the rows.
 
-    A squared loss does not need it: its optimum is known after one round.
+    It never does for the squared loss, whose optimum is known after a single round.
     """
-    n_rows = share * problem.survey.n_rows
+    n_rows = fraction * problem.summary.n_rows
     is_curved = problem.loss.self_concordance > 0.0 and problem.penalty.is_smooth
     return (
         is_curved
-        and round(n_rows) >= _ROWS_A_TERM * problem.n_terms
+        and round(n_rows) >= _MIN_ROWS_PER_TERM * problem.n_terms
         and (
-            n_rows * problem.n_terms * problem.n_coordinates <= _LARGEST_HESSIAN
+            n_rows * problem.n_terms * problem.n_coordinates <= _MAX_HESSIAN_COST
             or has_short_rows(problem)
         )
     )
 
 
 @contextmanager
-def open_sample(encoder: TargetEncoder, survey: LinearSurvey) -> Iterator[KeptSample | None]:
-    """Open the sample of a survey for this process; None if all of its rows have weight zero."""
-    drawn = survey.sample
+def open_sample(encoder: TargetEncoder, summary: LinearDataSummary) -> Iterator[LocalSample | None]:
+    """Make the summary's subsample available to queries in this process.
+
+    Yields None if every row of the subsample has zero weight.
+    """
+    drawn = summary.sample
     X, y = stack_rows([rows.X for rows in drawn]), np.concatenate([rows.y for rows in drawn])
     weight: Array = np.concatenate([np.ones(len(y)) if w is None else w for _, y, w in drawn])
     if not weight.any():
         yield None
         return
-    share = len(y) / survey.n_rows
-    weight /= share
+    fraction = len(y) / summary.n_rows
+    weight /= fraction
     row_chunks = np.diff(np.linspace(0, len(y), _N_BLOCKS + 1).astype(int)).tolist()
     source = ArraySource(X, y, weight, ("",) * X.shape[1], tuple(row_chunks))
     executor = LocalExecutor(source)
     try:
         executor.derive(encoder)
-        yield KeptSample(share, executor)
+        yield LocalSample(fraction, executor)
     finally:
         executor.close()
 
 
 def solve_sample(
-    problem: Problem, encoder: TargetEncoder, survey: RoundResult[LinearSurvey]
+    problem: Problem, encoder: TargetEncoder, summary: RoundResult[LinearDataSummary]
 ) -> tuple[Array, float]:
-    """Solve the sample of a survey to within its statistical error.
+    """Solve the problem on the summary's subsample, to within its statistical error.
 
-    Returns its optimum in the coordinates of ``problem``, which is that of all rows, and the passes
-    over the full data so far.
+    Returns the subsample's optimum, in the coordinates of the full-data ``problem``, and the number
+    of passes over the full data used so far.
     """
     start = problem.start()
-    with open_sample(encoder, survey.total) as sample:
+    with open_sample(encoder, summary.total) as sample:
         if sample is None:
             return start, 1.0
-        n_rows = survey.total.n_rows
-        tol = 0.1 * problem.n_coordinates / (sample.share * n_rows)
+        n_rows = summary.total.n_rows
+        tol = 0.1 * problem.n_coordinates / (sample.fraction * n_rows)
         solver = Newton(Goal.from_problem(problem, tol, _MAX_ITER))
         run = RunSpec("sample", solver.name, "", n_rows, 0, _N_BLOCKS, _MAX_ITER, tol)
-        outcome = minimise(problem, solver, start, sample.executor, run, survey, (), 0.0)
-    return outcome.state.point, 1.0 + outcome.passes * sample.share
+        outcome = minimise(problem, solver, start, sample.executor, run, summary, (), 0.0)
+    return outcome.state.point, 1.0 + outcome.passes * sample.fraction
 
 
 def solve(
@@ -138,66 +144,67 @@ def solve(
     start: Array,
     method: Minimiser[Any] | str,
     run: Run,
-    survey: RoundResult[LinearSurvey],
-    sample_share: float,
+    summary: RoundResult[LinearDataSummary],
+    sample_fraction: float,
     passes: float,
 ) -> Outcome:
-    """Solve the problem of one column of y, after ``passes`` passes over the data.
+    """Solve the problem for one column of y.
 
-    The first point is in the problem's coordinates, shape (d,). The method is a solver, or the name
-    by which one is chosen here, of `base.OWN_SOLVERS`. The survey has a sample with this share of
-    the rows, or none if the share is 0.
+    ``start`` is the initial point in the problem's coordinates, shape (d,). ``method`` is either a
+    solver or one of the names in `_base.OWN_SOLVERS`. ``sample_fraction`` is the fraction of the
+    rows in the summary's subsample, or 0 if it has none. ``passes`` is the number of passes over
+    the data made so far.
     """
     executor, plan, columns = run.executor, run.plan, run.source.columns
-    goal, is_whole = (problem, run.tol, run.max_iter), columns.n_parts == 1
+    goal, has_whole_rows = (problem, run.tol, run.max_iter), columns.n_parts == 1
     executor.derive(encoder)
-    kept: AbstractContextManager[KeptSample | None] = nullcontext()
-    if sample_share and isinstance(method, str) and is_worth_solving(problem, sample_share):
-        kept = open_sample(encoder, survey.total)
-    with kept as sample:
-        answering = executor
-        if (moments := survey.total.moments) is not None:
+    sample_context: AbstractContextManager[LocalSample | None] = nullcontext()
+    if sample_fraction and isinstance(method, str) and is_worth_solving(problem, sample_fraction):
+        sample_context = open_sample(encoder, summary.total)
+    with sample_context as sample:
+        wrapped = executor
+        if (moments := summary.total.moments) is not None:
             known = moments.statistics(problem.request(Ask(start, 2)))
-            answering = KnownSums(answering, Request, known, survey)
+            wrapped = PrecomputedSums(wrapped, Request, known, summary)
         if sample is not None:
-            answering = SampledSums(answering, sample)
+            wrapped = SampledSums(wrapped, sample)
         if plan.is_trimmed:
-            answering = TrimmedMean(answering, problem, run.run_id)
-        elif is_whole:
-            answering = WorkerComparison(answering, problem, run.run_id)
+            wrapped = TrimmedMean(wrapped, problem, run.run_id)
+        elif has_whole_rows:
+            wrapped = WorkerComparison(wrapped, problem, run.run_id)
         else:
-            answering = PreconditionedSums(answering)
-        kept_share = 0.0 if sample is None else sample.share
+            wrapped = PreconditionedSums(wrapped)
+        kept_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
-        if not plan.is_in_step:
-            from dask_dml.linear_model._asynchronous.peers import minimise_out_of_step
+        if not plan.is_synchronous:
+            from dask_dml.linear_model._asynchronous.peers import minimise_asynchronously
 
-            spec = run.describe(plan.name, loss, _ASKED_FOR)
-            outcome = minimise_out_of_step(
-                plan, problem, start, answering, spec, survey, run.listeners, passes, kept_share
+            spec = run.describe(plan.name, loss, _REQUESTED)
+            outcome = minimise_asynchronously(
+                plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
             )
             return recheck_certificate(executor, outcome, run.tol)
         solver: Minimiser[Any]
         if plan.is_trimmed:
-            solver, why = ResidualNewton(Goal.from_problem(*goal)), _ASKED_FOR
+            solver, why = ResidualNewton(Goal.from_problem(*goal)), _REQUESTED
         elif not isinstance(method, str):
             solver, why = method, "the only one for this model"
-        elif is_whole:
-            solver, why = choose_solver(method, *goal, kept_share)
+        elif has_whole_rows:
+            solver, why = choose_solver(method, *goal, kept_fraction)
         else:
             widths = [stop - start for start, stop in pairwise(columns.edges)]
             solver, why = choose_for_grid(method, *goal, widths)
-        is_exact = is_whole and not plan.is_trimmed
+        is_exact = has_whole_rows and not plan.is_trimmed
         outcome = minimise(
             problem,
             solver,
             start,
-            answering,
+            wrapped,
             run.describe(solver.name, loss, why),
-            survey,
-            run.listeners,
+            summary,
+            run.callbacks,
             passes,
-            run.keeper,
+            run.checkpoints,
             compares_workers=is_exact,
         )
     if is_exact:

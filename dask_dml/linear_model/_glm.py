@@ -1,4 +1,4 @@
-"""Estimators with other losses: generalised linear, robust, and support vector machines."""
+"""Generalised linear models, robust and quantile regression, and linear SVMs."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any, ClassVar, Literal, Self
 import dask.array as da
 import numpy as np
 
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
 from dask_dml._loss.losses import ElasticNetPenalty, L2Penalty
 from dask_dml._utils.param_validation import (
     AtLeastOne,
     Finite,
-    InnerShare,
     NotNegative,
+    OpenFraction,
     Positive,
     PositiveOrInf,
     no_effect,
@@ -32,43 +32,44 @@ from dask_dml.linear_model._base import (
     SolverParameters,
 )
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._predict import Finish, mean_of_rows, plain_scores
+from dask_dml.linear_model._predict import Finish, mean_of_rows, squeeze_outputs
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
 
-# Without a bound of the gap, L-BFGS stops by its estimate, so its tolerance is multiplied by this.
+# When the gap cannot be bounded, L-BFGS stops based on an estimate of it. The tolerance is
+# tightened by this factor as a safety margin.
 _UNBOUNDED_FACTOR = 1e-3
 _CONVEX_SOLVERS = ("newton", "block-newton", "gd", "sgd")
 
 
 @with_parameters
 class _GeneralisedLinear(SolverParameters, LinearRegressor):
-    """Base of the regressors that minimise half the mean unit deviance plus a squared norm.
+    """Base class for GLMs, which minimise half the mean unit deviance plus an L2 penalty.
 
     Parameters
     ----------
     alpha : float
-        Strength of the penalty, not negative.
+        Strength of the L2 penalty. Must be non-negative.
     """
 
     alpha: NotNegative = 1.0
     verbose: Any = no_effect(0)
 
-    # Parameters of `TweedieRegressor`.
+    # Only `TweedieRegressor` exposes these as parameters.
     power = 1.0
     link = "auto"
 
     _starts_from_sample = True
     _advice: ClassVar[dict[str, str]] = {
-        NO_OPTIMUM: "Rows that a plane separates from the others all have a target of 0, for which "
-        "no finite coefficients are best; set alpha > 0, or drop those rows"
+        NO_OPTIMUM: "A hyperplane separates some samples with a target of 0 from the rest, so the "
+        "optimal coefficients are infinite; set alpha > 0, or drop those samples"
     }
 
     @property
     def _is_log(self) -> bool:
-        """Whether scores are the logarithms of expected values."""
+        """Whether the link function is the logarithm rather than the identity."""
         return self.link == "log" or (self.link == "auto" and self.power > 0.0)
 
     def _deviance(self) -> Any:
@@ -85,20 +86,20 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
     def _has_gap_bound(self) -> bool:
         return not isinstance(self._deviance(), losses.GeneralTweedieLoss)
 
-    def _strength(self, survey: Survey) -> float:
+    def _strength(self, summary: DataSummary) -> float:
         return float(self.alpha)
 
-    def _formulate(self, survey: Survey) -> Problem:
-        loss, penalty = self._deviance(), L2Penalty(self._strength(survey))
+    def _formulate(self, summary: DataSummary) -> Problem:
+        loss, penalty = self._deviance(), L2Penalty(self._strength(summary))
         if not isinstance(loss, losses.SquaredLoss):
-            survey.check_mean_target(type(self).__name__, self.power)
-        return Problem(loss, penalty, 1.0 / survey.weight, survey, self.fit_intercept)
+            summary.check_mean_target(type(self).__name__, self.power)
+        return Problem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
-    def _only_solver(self, problem: Problem) -> Minimiser[Any] | None:
+    def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
         if self._has_gap_bound():
             return None
         goal = Goal.from_problem(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
-        # The objective need not be convex, so nothing bounds its gap.
+        # The objective may be non-convex, so its gap cannot be bounded.
         return LBFGS(replace(goal, convexity=np.zeros_like(goal.convexity)))
 
     def __sklearn_tags__(self) -> Any:
@@ -107,10 +108,10 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         return tags
 
     def _prediction(self) -> tuple[Finish, Any]:
-        return (_exponentials if self._is_log else plain_scores), np.float64
+        return (_inverse_log_link if self._is_log else squeeze_outputs), np.float64
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
-        return self._explained_share(X, y, weight, self._deviance().half_deviance)
+        return self._explained_deviance(X, y, weight, self._deviance().half_deviance)
 
     def get_deviance(self, X: Any, y: Any) -> float:
         """Compute the sum of the unit deviances, as dask-ml's PoissonRegression does.
@@ -118,64 +119,78 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         Parameters
         ----------
         X : see `fit`
-        y : array-like, dask array or Series of shape (n,)
+        y : array-like, dask array or Series of shape (n_samples,)
         """
         X, y, _ = self._rows_to_score(X, y, None)
-        halves = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
-        mean = mean_of_rows(halves, None, self._keep_with_owners(X))
-        return 2.0 * len(halves) * self._compute_score(X, mean)
+        half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
+        mean = mean_of_rows(half_deviances, None, self._pin_to_parties(X))
+        return 2.0 * len(half_deviances) * self._compute_score(X, mean)
 
 
-def _exponentials(scores: Array) -> Array:
-    return np.asarray(np.exp(scores[:, 0]))
+def _inverse_log_link(raw_prediction: Array) -> Array:
+    return np.asarray(np.exp(raw_prediction[:, 0]))
 
 
 @with_parameters
 class PoissonRegressor(_GeneralisedLinear):
-    r"""Poisson regression with a logarithmic link, penalised by the squared norm.
+    r"""Poisson regression with a log link and an L2 penalty.
 
     Minimises ``sum_i s_i * (exp(z_i) - y_i z_i + y_i log(y_i) - y_i) / sum_i s_i + alpha / 2 *
-    |coef|^2`` with scores ``z_i = x_i coef + intercept``; the intercept is not penalised.
+    |coef|^2``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
+    prediction. The intercept is not penalised.
 
     Examples
     --------
     >>> from dask_dml.linear_model import PoissonRegressor
-    >>> model = PoissonRegressor(alpha=0.0).fit([[0.0], [1.0]], [1.0, 2.0])
-    >>> model.predict([[0.0], [1.0]]).round(6)
-    array([1., 2.])
+    >>> X, y = [[0.0], [0.0], [1.0], [1.0]], [1.0, 3.0, 3.0, 5.0]
+    >>> model = PoissonRegressor(alpha=0.0).fit(X, y)
+    >>> model.predict([[0.0], [1.0]]).round(2).tolist()
+    [2.0, 4.0]
     """
 
 
 @with_parameters
 class PoissonRegression(PoissonRegressor):
-    """`PoissonRegressor` with the penalty that it has in dask-ml, ``alpha = 1 / (C * sum_i s_i)``.
+    """A `PoissonRegressor` whose penalty is set by ``C``, as in dask-ml.
+
+    The equivalent penalty strength is ``alpha = 1 / (C * sum_i s_i)``, where ``s_i`` is the sample
+    weight.
 
     Parameters
     ----------
     C : float
-        Inverse strength of the penalty, positive; without effect if there is an ``alpha``.
+        Inverse of the regularisation strength. Must be positive. Ignored if ``alpha`` is given.
+
+    Examples
+    --------
+    >>> from dask_dml.linear_model import PoissonRegression
+    >>> model = PoissonRegression(C=1e6).fit([[0.0], [1.0]], [1.0, 2.0])
+    >>> model.predict([[0.0], [1.0]]).round(2).tolist()
+    [1.0, 2.0]
     """
 
     alpha: NotNegative | None = None  # type: ignore[assignment]
     C: PositiveOrInf = 1.0
 
-    def _strength(self, survey: Survey) -> float:
-        return 1.0 / (self.C * survey.weight) if self.alpha is None else float(self.alpha)
+    def _strength(self, summary: DataSummary) -> float:
+        return 1.0 / (self.C * summary.weight) if self.alpha is None else float(self.alpha)
 
 
 @with_parameters
 class GammaRegressor(_GeneralisedLinear):
-    r"""Gamma regression with a logarithmic link, penalised by the squared norm.
+    r"""Gamma regression with a log link and an L2 penalty.
 
     Minimises ``sum_i s_i * (z_i + y_i exp(-z_i) - log(y_i) - 1) / sum_i s_i + alpha / 2 *
-    |coef|^2`` with scores ``z_i = x_i coef + intercept``; the intercept is not penalised.
+    |coef|^2``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
+    prediction. The intercept is not penalised.
 
     Examples
     --------
     >>> from dask_dml.linear_model import GammaRegressor
-    >>> model = GammaRegressor(alpha=0.0).fit([[0.0], [1.0]], [1.0, 2.0])
-    >>> model.predict([[0.0], [1.0]]).round(6)
-    array([1., 2.])
+    >>> X, y = [[0.0], [0.0], [1.0], [1.0]], [1.0, 3.0, 3.0, 5.0]
+    >>> model = GammaRegressor(alpha=0.0).fit(X, y)
+    >>> model.predict([[0.0], [1.0]]).round(2).tolist()
+    [2.0, 4.0]
     """
 
     power = 2.0
@@ -183,7 +198,7 @@ class GammaRegressor(_GeneralisedLinear):
 
 @with_parameters
 class TweedieRegressor(_GeneralisedLinear):
-    r"""Regression of a Tweedie distribution, penalised by the squared norm.
+    r"""Generalised linear model with a Tweedie distribution and an L2 penalty.
 
     Minimises half the mean unit deviance plus ``alpha / 2 * |coef|^2``; the intercept is not
     penalised.
@@ -195,16 +210,18 @@ class TweedieRegressor(_GeneralisedLinear):
         between 1 and 2 compound Poisson-gamma, 2 gamma, 3 inverse Gaussian. No distribution has a
         power between 0 and 1.
     link : {"auto", "identity", "log"}
-        "auto" is the identity for powers up to 0, and the logarithm otherwise. With the other link,
-        or a power below 0 or above 2, the objective need not be convex: L-BFGS then finds a local
-        optimum near the constant model, and `gap_` is nan.
+        The link function. "auto" uses the identity for ``power <= 0`` and the logarithm otherwise.
+        If you choose the other link, or a power below 0 or above 2, the objective may be
+        non-convex. L-BFGS then finds a local optimum near the intercept-only model, and `gap_` is
+        NaN.
 
     Examples
     --------
     >>> from dask_dml.linear_model import TweedieRegressor
-    >>> model = TweedieRegressor(power=1.5, alpha=0.0).fit([[0.0], [1.0]], [1.0, 2.0])
-    >>> model.predict([[0.0], [1.0]]).round(6)
-    array([1., 2.])
+    >>> X, y = [[0.0], [0.0], [1.0], [1.0]], [1.0, 3.0, 3.0, 5.0]
+    >>> model = TweedieRegressor(power=1.5, alpha=0.0).fit(X, y)
+    >>> model.predict([[0.0], [1.0]]).round(2).tolist()
+    [2.0, 4.0]
     """
 
     power: Finite = 0.0
@@ -220,35 +237,35 @@ class TweedieRegressor(_GeneralisedLinear):
         if not self._has_gap_bound() and self.solver in _CONVEX_SOLVERS:
             raise IncompatibleError(
                 f"TweedieRegressor(power={self.power!r}, link={self.link!r}, "
-                f"solver={self.solver!r}): this objective need not be convex, as the solver "
-                "expects; use solver='auto' or 'lbfgs'"
+                f"solver={self.solver!r}): this objective may be non-convex, but the solver "
+                "requires convexity; use solver='auto' or 'lbfgs'"
             )
 
 
 @with_parameters
 class HuberRegressor(SolverParameters, LinearRegressor):
-    r"""Linear regression with Huber's loss, and the scale of the errors estimated with it.
+    r"""Robust linear regression with the Huber loss, which also estimates the error scale.
 
-    Minimises ``sum_i s_i * (scale + H((y_i - z_i) / scale) * scale) + alpha * |coef|^2`` over
-    coefficients, intercept and scale, where ``H(u) = u^2`` for ``|u| <= epsilon`` and
-    ``2 * epsilon * |u| - epsilon^2`` beyond; the intercept is not penalised. This is
-    scikit-learn's objective.
+    Minimises ``sum_i s_i * (scale + H((y_i - z_i) / scale) * scale) + alpha * |coef|^2`` over the
+    coefficients, intercept and scale. Here ``s_i`` is the sample weight, ``z_i`` is the prediction,
+    and ``H(u)`` is ``u^2`` for ``|u| <= epsilon`` and ``2 * epsilon * |u| - epsilon^2`` otherwise.
+    The intercept is not penalised. This is the same objective as in scikit-learn.
 
     Parameters
     ----------
     epsilon : float
-        Errors beyond this many scales count linearly; at least 1.
+        Residuals larger than ``epsilon * scale`` are penalised linearly. Must be at least 1.
     alpha : float
-        Strength of the penalty, not negative.
+        Strength of the L2 penalty. Must be non-negative.
     solver : {"auto", "newton"}
 
     Attributes
     ----------
     scale_ : float
         Estimated scale of the errors.
-    outliers_ : ndarray or dask array of shape (n,)
-        Whether the error of a row is beyond ``epsilon * scale_``. It is lazy for dask input and
-        datasets. `save` leaves it out.
+    outliers_ : ndarray or dask array of shape (n_samples,)
+        True for samples whose absolute residual exceeds ``epsilon * scale_``. This is lazy for dask
+        input and datasets, and is not stored by `save`.
 
     References
     ----------
@@ -279,19 +296,21 @@ class HuberRegressor(SolverParameters, LinearRegressor):
         super().fit(X, y, sample_weight)
         X, y, _ = self._rows_to_score(X, y, None)
         outliers = abs(y - self.predict(X)) > self.epsilon * self.scale_
-        keep = self._keep_with_owners(X)
+        keep = self._pin_to_parties(X)
         self.outliers_ = outliers if keep is None else keep(outliers)
         return self
 
-    def _formulate(self, survey: Survey) -> WidthProblem:
+    def _formulate(self, summary: DataSummary) -> WidthProblem:
         epsilon = float(self.epsilon)
-        is_warm = self._is_warm() and self.coef_.shape == survey.moment1.shape
-        width = self.scale_ if is_warm else _spread_of_target(survey)
+        is_warm = self._is_warm() and self.coef_.shape == summary.moment1.shape
+        width = self.scale_ if is_warm else _target_std(summary)
         loss = losses.HuberLoss(-epsilon, epsilon, width)
         penalty = L2Penalty(2.0 * float(self.alpha))
-        return WidthProblem(loss, penalty, 2.0, survey, self.fit_intercept, price=survey.weight)
+        return WidthProblem(
+            loss, penalty, 2.0, summary, self.fit_intercept, width_penalty=summary.weight
+        )
 
-    def _only_solver(self, problem: Problem) -> Minimiser[Any]:
+    def _required_solver(self, problem: Problem) -> Minimiser[Any]:
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
         return PerspectiveNewton(goal, float(self.epsilon))
 
@@ -302,21 +321,22 @@ class HuberRegressor(SolverParameters, LinearRegressor):
 
 @with_parameters
 class QuantileRegressor(SolverParameters, LinearRegressor):
-    r"""Linear regression of a quantile, penalised by the sum of absolute coefficients.
+    r"""Linear quantile regression with an L1 penalty.
 
-    Minimises ``sum_i s_i * pinball(y_i - z_i) / sum_i s_i + alpha * |coef|_1``, with ``pinball(r) =
-    quantile * r`` for positive errors and ``(quantile - 1) * r`` for others; the intercept is not
-    penalised. This is scikit-learn's objective.
+    Minimises ``sum_i s_i * pinball(y_i - z_i) / sum_i s_i + alpha * |coef|_1``. Here ``s_i`` is the
+    sample weight, ``z_i`` is the prediction, and ``pinball(r)`` is ``quantile * r`` for positive
+    residuals and ``(quantile - 1) * r`` otherwise. The intercept is not penalised. This is the same
+    objective as in scikit-learn.
 
     Parameters
     ----------
     quantile : float
         Quantile to predict, between 0 and 1.
     alpha : float
-        Strength of the penalty, not negative.
+        Strength of the L1 penalty. Must be non-negative.
     solver : {"auto", "newton"}
-        Both are Newton's method on a smoothed loss. The smoothing shrinks until the solution is a
-        vertex of the linear programme.
+        Both use Newton's method on a smoothed loss. The smoothing is reduced until the solution is
+        a vertex of the equivalent linear programme.
 
     References
     ----------
@@ -331,47 +351,48 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
     array([11.])
     """
 
-    quantile: InnerShare = 0.5
+    quantile: OpenFraction = 0.5
     alpha: NotNegative = 1.0
     solver_options: Any = no_effect(None)
 
     _needs_whole_rows = True
     _needs_newton = "quantile", "needs a gradient, which the pinball loss does not have at its kink"
 
-    def _formulate(self, survey: Survey) -> WidthProblem:
+    def _formulate(self, summary: DataSummary) -> WidthProblem:
         quantile = float(self.quantile)
-        loss = losses.HuberLoss(-quantile, 1.0 - quantile, _spread_of_target(survey))
+        loss = losses.HuberLoss(-quantile, 1.0 - quantile, _target_std(summary))
         penalty = ElasticNetPenalty(0.0, float(self.alpha))
-        return WidthProblem(loss, penalty, 1.0 / survey.weight, survey, self.fit_intercept)
+        return WidthProblem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
-    def _only_solver(self, problem: Problem) -> Minimiser[Any]:
+    def _required_solver(self, problem: Problem) -> Minimiser[Any]:
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
-        weights, n_rows = problem.absolute_weights, problem.survey.n_rows
-        mean = problem.survey.mean - problem.center
+        weights, n_rows = problem.absolute_weights, problem.summary.n_rows
+        mean = problem.summary.mean - problem.center
         mean = (np.append(mean, 1.0) if self.fit_intercept else mean) / problem.scale
-        # The weights of the objective add up to 1, since it has the mean of the losses.
+        # The objective uses the mean loss, so its sample weights sum to 1.
         return SmoothingNewton(goal, weights, float(self.quantile), 1.0, n_rows, mean)
 
 
-def _spread_of_target(survey: Survey) -> float:
+def _target_std(summary: DataSummary) -> float:
     """Return the standard deviation of the target, or 1 if all targets are zero."""
-    square = survey.target_moment2 / survey.weight
-    mean = survey.target_moment1 / survey.weight
-    # After cancellation, anything below this share is rounding.
+    square = summary.target_moment2 / summary.weight
+    mean = summary.target_moment1 / summary.weight
+    # The subtraction suffers from cancellation, so a variance below 1e-12 of the mean square is
+    # only rounding error.
     spread = float(np.sqrt(max(square - mean**2, 1e-12 * square)))
     return spread if spread > 0.0 else 1.0
 
 
 @with_parameters
 class _SupportVectors(SolverParameters, LinearEstimator):
-    """Base of both support vector machines.
+    """Base class for `LinearSVC` and `LinearSVR`.
 
     Parameters
     ----------
     C : float
-        Inverse strength of the penalty, positive.
+        Inverse of the regularisation strength. Must be positive.
     intercept_scaling : float
-        Positive; the larger, the less the intercept is penalised.
+        Larger values reduce the penalty on the intercept. Must be positive.
     """
 
     C: Positive = 1.0
@@ -380,14 +401,14 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     random_state: Any = no_effect(None)
     verbose: Any = no_effect(0)
 
-    def _problem(self, loss: losses.Loss, survey: Survey) -> Problem:
-        # The square of a smaller number leaves the range of floats.
+    def _problem(self, loss: losses.Loss, summary: DataSummary) -> Problem:
+        # The lower limit keeps the inverse square from overflowing.
         strength = max(float(self.intercept_scaling), 1e-150) ** -2.0
         return Problem(
             loss,
             L2Penalty(1.0),
             float(self.C),
-            survey,
+            summary,
             self.fit_intercept,
             intercept_strength=strength if self.fit_intercept else 0.0,
         )
@@ -395,15 +416,16 @@ class _SupportVectors(SolverParameters, LinearEstimator):
 
 @with_parameters
 class LinearSVC(_SupportVectors, LinearClassifier):
-    """Linear support vector classification with the squared hinge, one class against the rest.
+    """Linear support vector classification with the squared hinge loss, one-vs-rest.
 
-    Minimises ``C * sum_i s_i * max(0, 1 - y_i z_i)^2 + 0.5 * |coef|^2 + 0.5 * (intercept /
-    intercept_scaling)^2`` for each class: as in scikit-learn, the intercept is penalised.
+    For each class, minimises ``C * sum_i s_i * max(0, 1 - y_i z_i)^2 + 0.5 * |coef|^2 + 0.5 *
+    (intercept / intercept_scaling)^2``, where ``s_i`` is the sample weight and ``z_i`` is the
+    decision function. As in scikit-learn, the intercept is penalised.
 
     Parameters
     ----------
     penalty, loss, multi_class : str
-        As in scikit-learn; only the defaults are available.
+        As in scikit-learn, but only the default values are supported.
 
     Examples
     --------
@@ -417,22 +439,23 @@ class LinearSVC(_SupportVectors, LinearClassifier):
     class_weight: Any = None
     multi_class: Literal["ovr"] = "ovr"
 
-    def _formulate(self, survey: Survey) -> Problem:
-        n_classes = len(survey.classes)
-        return self._problem(losses.SquaredHingeLoss(1 if n_classes == 2 else n_classes), survey)
+    def _formulate(self, summary: DataSummary) -> Problem:
+        n_classes = len(summary.classes)
+        return self._problem(losses.SquaredHingeLoss(1 if n_classes == 2 else n_classes), summary)
 
 
 @with_parameters
 class LinearSVR(_SupportVectors, LinearRegressor):
-    """Linear support vector regression with squared errors beyond a margin.
+    """Linear support vector regression with the squared epsilon-insensitive loss.
 
     Minimises ``C * sum_i s_i * max(0, |y_i - z_i| - epsilon)^2 + 0.5 * |coef|^2 + 0.5 * (intercept
-    / intercept_scaling)^2``: scikit-learn's LinearSVR(loss="squared_epsilon_insensitive").
+    / intercept_scaling)^2``, where ``s_i`` is the sample weight and ``z_i`` is the prediction. This
+    matches scikit-learn's ``LinearSVR(loss="squared_epsilon_insensitive")``.
 
     Parameters
     ----------
     epsilon : float
-        Errors up to this size have no loss; not negative.
+        Residuals up to this size incur no loss. Must be non-negative.
     loss : str
         Only "squared_epsilon_insensitive" is available.
 
@@ -448,5 +471,5 @@ class LinearSVR(_SupportVectors, LinearRegressor):
 
     _starts_from_sample = True
 
-    def _formulate(self, survey: Survey) -> Problem:
-        return self._problem(losses.SquaredEpsilonInsensitiveLoss(float(self.epsilon)), survey)
+    def _formulate(self, summary: DataSummary) -> Problem:
+        return self._problem(losses.SquaredEpsilonInsensitiveLoss(float(self.epsilon)), summary)

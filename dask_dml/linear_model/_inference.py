@@ -1,8 +1,8 @@
-"""Standard errors and tests for models without a penalty, as in R's `summary` and `anova`.
+"""Standard errors and hypothesis tests for unpenalised models, like R's `summary` and `anova`.
 
-Weights are frequencies: a row of weight 2 counts as two rows, and the number of observations is the
-sum of the weights. Where the dispersion is estimated, it is the Pearson statistic over the residual
-degrees of freedom.
+Sample weights are treated as frequency weights: a sample with weight 2 counts as two observations,
+and the number of observations is the sum of the weights. If the dispersion is not fixed, it is
+estimated as the Pearson statistic divided by the residual degrees of freedom.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ from dask_dml.linear_model._objective.queries import Likelihood, has_free_scale
 
 INTERCEPT = "(Intercept)"
 
-# A column is collinear if the columns before it explain all but this share of its squared length.
+# A feature is collinear if the preceding features explain all but this fraction of its squared
+# norm.
 _ALIASED = 1e-9
-# If the fit needs a column, it is kept down to the rounding errors of the sums.
+# A feature that the fit depends on gets this lower threshold instead, which is the rounding error
+# of the sums.
 _ROUNDING = 1e-14
-# A column is constant if its variance is below this share of its mean square. Centring is accurate
-# to 16 digits, and both numbers are squares.
+# A feature is constant if its variance is below this fraction of its mean square. The threshold can
+# be this small because centring is accurate to 16 digits and both quantities are squares.
 _CONSTANT = 1e-22
-# Sums over the same rows may differ by rounding of this relative size.
-_SAME = 1e-9
-# Rounding of the estimates may add this share to the deviance.
-_LOST = 1e-4
+# Two sums over the same rows may differ by this relative amount due to rounding.
+_SUM_RTOL = 1e-9
+# Rounding the estimates is allowed to increase the deviance by at most this fraction.
+_MAX_DEVIANCE_ERROR = 1e-4
 _FAMILIES: dict[type, str] = {
     LogisticLoss: "binomial, logit link",
     MultinomialLoss: "multinomial, logit link",
@@ -48,35 +50,47 @@ _STARS = ((0.001, "***"), (0.01, "**"), (0.05, "*"), (0.1, "."))
 
 @dataclass(frozen=True, repr=False)
 class Summary(Printed):
-    """Statistics of a fitted model's coefficients, and of its fit.
+    """Coefficient statistics and goodness of fit, as returned by a model's ``summary()``.
 
     Attributes
     ----------
     model : str
         Name of the estimator.
     family : str
-        Distribution and link.
+        Distribution and link function.
     coefficients : DataFrame
-        One row for each coefficient, the intercept first: estimate, std_error, statistic, p_value,
-        lower and upper. As in R, a column that is collinear with those before it has nan, and the
-        other estimates are those of the model without it.
+        One row per coefficient, starting with the intercept. The columns are estimate, std_error,
+        statistic, p_value, lower and upper. As in R, a feature that is collinear with the preceding
+        ones gets NaN, and the other estimates are for the model without it.
     covariance : DataFrame
         Covariance matrix of the estimates.
     level : float
-        Level of the confidence intervals.
+        Confidence level of the intervals.
     dispersion : float
-        Factor on the variances: 1, or estimated.
+        The dispersion parameter, which scales the variances. It is either 1 or estimated.
     statistic : {"z", "t"}
-        "t", with `df_residual` degrees of freedom, if the dispersion is estimated.
+        The test statistic. It is "t", with `df_residual` degrees of freedom, if the dispersion is
+        estimated.
     n_observations : float
-        Sum of the weights.
+        Sum of the sample weights.
     df_model : int
-        Number of coefficients that were estimated.
+        Number of estimated coefficients.
     df_residual, df_null : float
+        Residual degrees of freedom of this model and of the null model, which has no features.
     deviance, null_deviance : float
-        Deviances of this model, and of the model without features.
+        Deviance of this model and of the null model.
     log_likelihood, aic, bic : float
-        nan if the likelihood has no closed form.
+        NaN if the likelihood has no closed form.
+
+    Examples
+    --------
+    >>> from dask_dml.linear_model import LinearRegression
+    >>> X, y = [[0.0], [1.0], [2.0], [3.0], [4.0]], [0.1, 0.9, 2.3, 2.8, 4.1]
+    >>> summary = LinearRegression().fit(X, y).summary()
+    >>> summary.family
+    'gaussian, identity link'
+    >>> summary.coefficients["estimate"].round(2).tolist()
+    [0.06, 0.99]
     """
 
     model: str
@@ -96,25 +110,25 @@ class Summary(Printed):
     aic: float
     bic: float
 
-    _most_rows = None
+    _max_rows = None
 
     def _parts(self) -> list[str | pd.DataFrame]:
-        found, level = self.coefficients, self.level
+        rows, level = self.coefficients, self.level
         note = "Signif. codes: 0 *** 0.001 ** 0.01 * 0.05 . 0.1"
-        if n_aliased := int(found["estimate"].isna().sum()):
+        if n_aliased := int(rows["estimate"].isna().sum()):
             note = f"{n_aliased} not defined because of collinear columns\n{note}"
         table = {
-            "Estimate": found["estimate"].map("{:.6g}".format),
-            "Std. error": found["std_error"].map("{:.6g}".format),
-            f"{self.statistic} value": found["statistic"].map("{:.3f}".format),
-            f"Pr(>|{self.statistic}|)": found["p_value"].map("{:.3g}".format),
-            "": [next((s for p, s in _STARS if value <= p), "") for value in found["p_value"]],
-            f"{50 - 50 * level:g} %": found["lower"].map("{:.6g}".format),
-            f"{50 + 50 * level:g} %": found["upper"].map("{:.6g}".format),
+            "Estimate": rows["estimate"].map("{:.6g}".format),
+            "Std. error": rows["std_error"].map("{:.6g}".format),
+            f"{self.statistic} value": rows["statistic"].map("{:.3f}".format),
+            f"Pr(>|{self.statistic}|)": rows["p_value"].map("{:.3g}".format),
+            "": [next((s for p, s in _STARS if value <= p), "") for value in rows["p_value"]],
+            f"{50 - 50 * level:g} %": rows["lower"].map("{:.6g}".format),
+            f"{50 + 50 * level:g} %": rows["upper"].map("{:.6g}".format),
         }
         return [
             f"{self.model}: {self.family}, {self.n_observations:g} observations",
-            pd.DataFrame(table, index=found.index),
+            pd.DataFrame(table, index=rows.index),
             note,
             f"Dispersion         {self.dispersion:.6g}\n"
             f"Null deviance      {self.null_deviance:.6g} on {self.df_null:g} degrees of freedom\n"
@@ -125,7 +139,7 @@ class Summary(Printed):
 
 
 class LikelihoodRatio(NamedTuple):
-    """A likelihood-ratio test.
+    """The result of a likelihood-ratio test, as returned by `likelihood_ratio`.
 
     Attributes
     ----------
@@ -134,7 +148,17 @@ class LikelihoodRatio(NamedTuple):
     df : int
         Number of additional coefficients in the larger model.
     p_value : float
-        From the chi-squared distribution.
+        P-value from the chi-squared distribution with `df` degrees of freedom.
+
+    Examples
+    --------
+    >>> from dask_dml.linear_model import LinearRegression, likelihood_ratio
+    >>> X = [[0.0, 1.0], [1.0, 0.0], [2.0, 1.0], [3.0, 1.0], [4.0, 0.0]]
+    >>> y = [0.1, 0.9, 2.3, 2.8, 4.1]
+    >>> smaller = LinearRegression().fit([row[:1] for row in X], y)
+    >>> statistic, df, p_value = likelihood_ratio(smaller, LinearRegression().fit(X, y))
+    >>> df, bool(p_value < 0.05)
+    (1, False)
     """
 
     statistic: float
@@ -142,19 +166,19 @@ class LikelihoodRatio(NamedTuple):
     p_value: float
 
 
-def summary_of(
+def compute_inference_summary(
     model: str, likelihood: Likelihood, columns: Sequence[str], classes: Any, level: float
 ) -> Summary:
-    """Compute the summary of the estimator ``model`` from its sums.
+    """Build the `Summary` of the estimator named ``model`` from its likelihood sums.
 
-    ``columns`` has the names of the p columns, and ``classes`` the K labels of a classifier. With
-    more than two classes, coefficients are relative to the first. ``level`` is that of the
-    confidence intervals, between 0 and 1.
+    ``columns`` holds the p feature names, and ``classes`` holds the K labels of a classifier. With
+    more than two classes, the coefficients are relative to the first class. ``level`` is the
+    confidence level, between 0 and 1.
     """
     if not 0.0 < level < 1.0:
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
-    estimate, inverse = _plain_terms(likelihood)
-    _check_digits(likelihood, estimate, columns)
+    estimate, inverse = _compute_estimates(likelihood)
+    _check_precision(likelihood, estimate, columns)
     loss, n = likelihood.loss, likelihood.weight
     rank = int(np.isfinite(estimate).sum())
     df, is_free, dispersion = n - rank, has_free_scale(loss), 1.0
@@ -164,9 +188,9 @@ def summary_of(
     error = np.sqrt(np.diagonal(covariance))
     with np.errstate(divide="ignore", invalid="ignore"):
         statistic = estimate / error
-    tail, reach = ndtr(-np.abs(statistic)), error * ndtri(0.5 + 0.5 * level)
+    tail, half_width = ndtr(-np.abs(statistic)), error * ndtri(0.5 + 0.5 * level)
     if is_free and df > 0.0:
-        tail, reach = stdtr(df, -np.abs(statistic)), error * stdtrit(df, 0.5 + 0.5 * level)
+        tail, half_width = stdtr(df, -np.abs(statistic)), error * stdtrit(df, 0.5 + 0.5 * level)
     has_intercept = likelihood.theta.shape[1] > len(likelihood.center)
     names = [INTERCEPT, *columns] if has_intercept else [*columns]
     if loss.n_outputs > 1:
@@ -177,8 +201,8 @@ def summary_of(
             "std_error": error,
             "statistic": statistic,
             "p_value": 2.0 * tail,
-            "lower": estimate - reach,
-            "upper": estimate + reach,
+            "lower": estimate - half_width,
+            "upper": estimate + half_width,
         },
         index=names,
     )
@@ -204,13 +228,13 @@ def summary_of(
 
 
 def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
-    """Test two nested models without a penalty by their likelihood ratio.
+    """Compare two nested, unpenalised models with a likelihood-ratio test.
 
     Parameters
     ----------
     smaller, larger : estimator
-        Fitted to the same rows. The columns of the smaller model are among those of the larger one,
-        or linear combinations of them.
+        Models fitted to the same samples. The features of the smaller model must be a subset of the
+        larger model's features, or linear combinations of them.
 
     Returns
     -------
@@ -219,12 +243,11 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     Raises
     ------
     ValueError
-        If the models are of different kinds, were fitted to different rows, or are not nested.
+        If the models have different families, were fitted to different samples, or are not nested.
 
     Examples
     --------
-    >>> from dask_dml.linear_model._inference import likelihood_ratio
-    >>> from dask_dml.linear_model import LinearRegression
+    >>> from dask_dml.linear_model import LinearRegression, likelihood_ratio
     >>> X = [[0.0, 1.0], [1.0, 0.0], [2.0, 1.0], [3.0, 1.0], [4.0, 0.0]]
     >>> y = [0.1, 0.9, 2.3, 2.8, 4.1]
     >>> smaller = LinearRegression().fit([row[:1] for row in X], y)
@@ -235,13 +258,13 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     names = f"likelihood_ratio({first.model}, {second.model})"
     if first.family != second.family:
         raise ValueError(f"{names}: {first.family} and {second.family} are not nested models")
-    if not np.isclose(first.n_observations, second.n_observations, rtol=_SAME):
+    if not np.isclose(first.n_observations, second.n_observations, rtol=_SUM_RTOL):
         raise ValueError(
             f"{names}: they were fitted to {first.n_observations:g} and {second.n_observations:g} "
             "observations; fit both to the same rows"
         )
     df, drop = second.df_model - first.df_model, first.deviance - second.deviance
-    if df <= 0 or drop < -_SAME * abs(first.deviance):
+    if df <= 0 or drop < -_SUM_RTOL * abs(first.deviance):
         raise ValueError(
             f"{names}: with {first.df_model} and {second.df_model} coefficients and deviances "
             f"{first.deviance:g} and {second.deviance:g} the first is not nested in the second; "
@@ -251,11 +274,11 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     return LikelihoodRatio(statistic, df, float(chdtrc(df, statistic)))
 
 
-def _plain_terms(likelihood: Likelihood) -> tuple[Array, Array]:
-    """Return estimates and their covariance in the units of the user's columns.
+def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
+    """Return the estimates and their covariance in terms of the original, uncentred features.
 
-    The intercept comes first, collinear columns have nan, and with several classes the coefficients
-    are relative to those of the first.
+    The intercept comes first, and collinear features get NaN. For a multiclass model, the
+    coefficients are relative to the first class.
     """
     theta, information = likelihood.theta, likelihood.information
     n_terms, n_columns = theta.shape[1], len(likelihood.center)
@@ -263,20 +286,22 @@ def _plain_terms(likelihood: Likelihood) -> tuple[Array, Array]:
         theta = theta[1:] - theta[0]
         information = information[n_terms:, n_terms:]
     size = len(theta) * n_terms
-    # With the intercept first, as in R, a constant column is left out and not the intercept.
+    # As in R, the intercept goes first, so that a constant feature is dropped rather than the
+    # intercept.
     first = np.roll(np.arange(n_terms), n_terms - n_columns)
     order = (np.arange(len(theta))[:, None] * n_terms + first).ravel()
     flat = theta.ravel()[order]
     matrix = information[np.ix_(order, order)]
-    size2 = np.diagonal(information).copy()
+    squared_norms = np.diagonal(information).copy()
     if n_terms > n_columns:
         total = np.diagonal(information)[n_terms - 1 :: n_terms]
         centers = np.append(likelihood.center, 0.0)
-        size2 += np.outer(total, centers**2).ravel()
-    # The part of the null deviance that a column explains, if nothing else explains it.
-    share = flat**2 * np.diagonal(matrix) / (likelihood.null_loss_sum or 1.0)
-    kept = _independent(matrix, size2[order], share)
-    left = np.setdiff1d(np.arange(size), kept)
+        squared_norms += np.outer(total, centers**2).ravel()
+    # This is the fraction of the null deviance that each term would explain if it were uncorrelated
+    # with the others.
+    explained = flat**2 * np.diagonal(matrix) / (likelihood.null_loss_sum or 1.0)
+    kept = _select_independent(matrix, squared_norms[order], explained)
+    dropped = np.setdiff1d(np.arange(size), kept)
     root = np.sqrt(np.diagonal(matrix)[kept])
     factor = linalg.cho_factor(matrix[np.ix_(kept, kept)] / root[:, None] / root)
 
@@ -284,51 +309,53 @@ def _plain_terms(likelihood: Likelihood) -> tuple[Array, Array]:
         scaled = linalg.cho_solve(factor, right / root[:, None])
         return np.asarray(scaled / root[:, None])
 
-    # A column that is left out is a combination of kept ones, which take over its coefficient.
+    # A dropped feature is a linear combination of the kept ones, which absorb its coefficient.
     estimate = np.full(size, np.nan)
-    estimate[kept] = flat[kept] + solve(matrix[np.ix_(kept, left)]) @ flat[left]
+    estimate[kept] = flat[kept] + solve(matrix[np.ix_(kept, dropped)]) @ flat[dropped]
     covariance = np.full((size, size), np.nan)
     covariance[np.ix_(kept, kept)] = solve(np.eye(len(kept)))
     if n_terms > n_columns:
-        # So far the intercept is that of centred columns.
+        # Convert the intercept from centred features back to the original ones.
         for start in kept[kept % n_terms == 0]:
-            own = kept[(kept > start) & (kept < start + n_terms)]
-            center = likelihood.center[own - start - 1]
-            estimate[start] -= center @ estimate[own]
-            covariance[start, kept] -= center @ covariance[np.ix_(own, kept)]
-            covariance[kept, start] -= covariance[np.ix_(kept, own)] @ center
+            slopes = kept[(kept > start) & (kept < start + n_terms)]
+            center = likelihood.center[slopes - start - 1]
+            estimate[start] -= center @ estimate[slopes]
+            covariance[start, kept] -= center @ covariance[np.ix_(slopes, kept)]
+            covariance[kept, start] -= covariance[np.ix_(kept, slopes)] @ center
     return estimate, covariance
 
 
-def _check_digits(likelihood: Likelihood, estimate: Array, columns: Sequence[str]) -> None:
-    """Refuse estimates whose own rounding changes the deviance, as with columns far from zero."""
+def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[str]) -> None:
+    """Raise if rounding the estimates changes the deviance, as for features far from zero."""
     center, n_terms = likelihood.center, likelihood.theta.shape[1]
     coef = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_terms - len(center) :])
     parts = np.abs(coef * center).max(axis=0, initial=0.0)
     lost = likelihood.information[n_terms - 1, n_terms - 1] * np.spacing(parts.sum()) ** 2
-    if lost > _LOST * likelihood.loss_sum > 0.0:
+    if lost > _MAX_DEVIANCE_ERROR * likelihood.loss_sum > 0.0:
         raise IncompatibleError(
-            f"summary() cannot tell the intercept: column {columns[int(parts.argmax())]!r} is far "
-            "from zero, so subtract its mean before fit"
+            f"summary() cannot resolve the intercept: column {columns[int(parts.argmax())]!r} is "
+            "far from zero, so subtract its mean before fit"
         )
 
 
-def _independent(matrix: Array, size2: Array, share: Array) -> NDArray[np.intp]:
-    """Find the terms that are not collinear with earlier ones, by a Cholesky decomposition.
+def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -> NDArray[np.intp]:
+    """Select the terms that are not collinear with earlier ones, by Cholesky decomposition.
 
-    `size2` has the squared lengths of the columns before centring. The deviance does not change
-    without the other terms, by what `share` says of them.
+    `squared_norms` holds the squared norms of the columns before centring. `explained` estimates
+    the fraction of the null deviance that each term explains. It ensures that a term is dropped
+    only if that leaves the deviance unchanged.
     """
-    diagonal = np.where(np.diagonal(matrix) > _CONSTANT * size2, np.diagonal(matrix), 0.0)
+    diagonal = np.where(np.diagonal(matrix) > _CONSTANT * squared_norms, np.diagonal(matrix), 0.0)
     root = np.sqrt(np.where(diagonal > 0.0, diagonal, np.inf))
     left = matrix / root[:, None] / root
     kept = []
     for j in range(len(left)):
-        is_needed = share[j] * max(left[j, j], _ROUNDING) > _SAME
+        is_needed = explained[j] * max(left[j, j], _ROUNDING) > _SUM_RTOL
         if is_needed and diagonal[j] > 0.0 and left[j, j] <= _ROUNDING:
             raise IncompatibleError(
-                "summary() has no standard errors, since columns are nearly sums of others and the "
-                "fit needs them all: subtract means before you take powers or products"
+                "summary() cannot compute standard errors, because some features are nearly "
+                "collinear and the fit needs them all: subtract means before you take powers or "
+                "products"
             )
         if left[j, j] > (_ROUNDING if is_needed else _ALIASED):
             kept.append(j)
@@ -337,7 +364,7 @@ def _independent(matrix: Array, size2: Array, share: Array) -> NDArray[np.intp]:
 
 
 def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
-    """Return the logarithm of the likelihood, and its number of parameters."""
+    """Return the log-likelihood and the number of estimated parameters."""
     loss, n, total = likelihood.loss, likelihood.weight, likelihood.loss_sum
     if isinstance(loss, SquaredLoss):
         if total <= 0.0:

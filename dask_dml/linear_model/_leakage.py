@@ -1,4 +1,4 @@
-"""Finds columns that give the target away."""
+"""Detection of target leakage: single features that perfectly predict the class."""
 
 from __future__ import annotations
 
@@ -10,32 +10,35 @@ from numpy.typing import NDArray
 
 from dask_dml._matrix.categorical import CategoricalBlock
 
-# Rows that are looked at, the fewest that tell anything, and those that each class must have.
-_ROWS, _FEWEST_ROWS, _ROWS_OF_CLASS = 4_096, 1_000, 50
+# The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
+# `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.
+_MAX_ROWS, _MIN_ROWS, _MIN_CLASS_ROWS = 4_096, 1_000, 50
 
 
-def find_telling_columns(X: Any, y: NDArray[Any], names: Sequence[str]) -> list[str]:
-    """Return the columns that alone tell two classes apart, without an exception.
+def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list[str]:
+    """Return the names of features that perfectly separate two classes on their own.
 
-    - ``X``, shape (n, p): only the first few thousand rows are looked at.
+    - ``X``, shape (n, p): only the first few thousand rows are inspected.
     - ``y``, shape (n,).
-    - ``names``: names of the features. Those of categories are like "state=late".
+    - ``names``: the feature names. One-hot encoded features have names like "state=late".
     """
-    X, y = X[:_ROWS], np.asarray(y)[:_ROWS]
+    X, y = X[:_MAX_ROWS], np.asarray(y)[:_MAX_ROWS]
     classes, counts = np.unique(y, return_counts=True)
-    if len(classes) != 2 or len(y) < _FEWEST_ROWS or counts.min() < _ROWS_OF_CLASS:
+    if len(classes) != 2 or len(y) < _MIN_ROWS or counts.min() < _MIN_CLASS_ROWS:
         return []
-    sides = (y == classes[0], y == classes[1])
-    found = []
+    class_masks = (y == classes[0], y == classes[1])
+    leaky_categorical = []
     if isinstance(X, CategoricalBlock):
         for first, size, codes in zip(X.offsets, X.sizes, X.codes.T, strict=True):
-            levels = [np.bincount(codes[own] + 1, minlength=size + 1) for own in sides]
-            if not np.any(np.minimum(*levels)):
-                found.append(names[int(first)].rpartition("=")[0] or names[int(first)])
+            category_counts = [
+                np.bincount(codes[mask] + 1, minlength=size + 1) for mask in class_masks
+            ]
+            if not np.any(np.minimum(*category_counts)):
+                leaky_categorical.append(names[int(first)].rpartition("=")[0] or names[int(first)])
         X = X.numbers
     numbers = X.toarray() if hasattr(X, "toarray") else np.asarray(X)
     lowest, highest = (
-        [extreme(numbers[own], axis=0) for own in sides] for extreme in (np.min, np.max)
+        [extreme(numbers[mask], axis=0) for mask in class_masks] for extreme in (np.min, np.max)
     )
-    is_apart = (highest[0] < lowest[1]) | (highest[1] < lowest[0])
-    return [*(names[j] for j in np.flatnonzero(is_apart).tolist()), *found]
+    is_separated = (highest[0] < lowest[1]) | (highest[1] < lowest[0])
+    return [*(names[j] for j in np.flatnonzero(is_separated).tolist()), *leaky_categorical]

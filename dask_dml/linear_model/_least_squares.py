@@ -1,4 +1,4 @@
-"""Least squares, plain or with penalties: linear and ridge regression, lasso and elastic net."""
+"""Least-squares models: ordinary least squares, ridge regression, lasso and elastic net."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import scipy.sparse
 from dask_dml._base.estimator import Run
 from dask_dml._data.block_source import Source
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import Survey, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.query import Query, Step
-from dask_dml._engine.solver import InTurn, Solver, State, check_convergence
+from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._loss.losses import ElasticNetPenalty, SquaredLoss
 from dask_dml._utils.param_validation import (
-    InnerShare,
+    Fraction,
     NotNegative,
-    Share,
+    OpenFraction,
     no_effect,
     with_parameters,
     wrong_argument,
@@ -31,7 +31,7 @@ from dask_dml.linear_model._base import LinearRegressor, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     CrossValidated,
     JointlySolved,
-    metric_of,
+    get_metric,
     penalty_values,
     read_penalties,
 )
@@ -51,59 +51,64 @@ from dask_dml.linear_model._solvers.proximal import (
     squared_loss_after,
 )
 
-# Up to this many columns the survey computes second moments. More would be slow to send through the
-# client; the rounds add such large sums from worker to worker.
-_MOMENT_COLUMNS = 700
-# Every fold has a Gram matrix of its own, and all of them are in this process.
-_MOST_GRAM_BYTES = 1_000_000_000
+# The data summary includes second moments for up to this many features. Larger matrices would be
+# slow to send through the client, so they are computed in a training round, which adds them up from
+# worker to worker.
+_MAX_MOMENT_FEATURES = 700
+# Memory limit for the Gram matrices, since this process holds one for every fold.
+_MAX_GRAM_BYTES = 1_000_000_000
 
 
 @with_parameters
 class _LeastSquares(SolverParameters, LinearRegressor):
-    """Base of the estimators whose penalty is given.
+    """Base class for least-squares estimators with a fixed penalty.
 
     Parameters
     ----------
     solver : {"auto", "newton", "block-newton", "lbfgs", "gd", "sgd"}
         "auto" solves the normal equations, which takes one pass over the data for up to 700
-        columns and two beyond. It is L-BFGS for many coefficients, and mostly "block-newton" for
-        columns of several owners.
+        features and two passes for more. It uses L-BFGS if there are very many coefficients, and
+        usually "block-newton" if the columns are split between parties.
     positive : bool
-        Rule out negative coefficients.
+        Whether to constrain the coefficients to be non-negative.
     """
 
     positive: bool = False
     copy_X: bool = no_effect(True)
 
-    _takes_columns = True
+    _is_multi_output = True
 
-    def _most_moments(self) -> int:
+    def _max_moment_features(self) -> int:
         if self._is_warm():
-            return 0  # moments have rounding errors larger than the last improvements
+            # The rounding errors of the moments would exceed the small improvement that a warm
+            # start has left to make.
+            return 0
         if self._needs_newton:
             return NARROW_TERMS - int(self.fit_intercept)
-        return _MOMENT_COLUMNS if self._method in ("auto", "newton") else 0
+        return _MAX_MOMENT_FEATURES if self._method in ("auto", "newton") else 0
 
-    def _strength(self, survey: Survey) -> float:
-        """Return the strength of the penalty of squares, for one column of y."""
+    def _strength(self, summary: DataSummary) -> float:
+        """Return the strength of the L2 penalty for the target that `summary` describes."""
         return 0.0
 
-    def _formulate(self, survey: Survey) -> Problem:
-        penalty = ElasticNetPenalty(self._strength(survey), 0.0, self.positive)
-        # Without a penalty there may be many solutions. Solvers find the one of least norm in their
-        # coordinates, which must therefore have the same scale for all columns.
-        is_free = penalty.strength == 0.0 and penalty.is_smooth
-        alike = is_free and self._method in ("auto", "newton")
-        return Problem(SquaredLoss(), penalty, 2.0, survey, self.fit_intercept, isotropic=alike)
+    def _formulate(self, summary: DataSummary) -> Problem:
+        penalty = ElasticNetPenalty(self._strength(summary), 0.0, self.positive)
+        # Without a penalty, the solution may not be unique. Solvers return the minimum-norm
+        # solution in their own coordinates, so all features must have the same scale there.
+        is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
+        is_isotropic = is_unpenalised and self._method in ("auto", "newton")
+        return Problem(
+            SquaredLoss(), penalty, 2.0, summary, self.fit_intercept, isotropic=is_isotropic
+        )
 
 
 @with_parameters
 class LinearRegression(_LeastSquares):
     """Ordinary least squares.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2``. If there are many solutions, it
-    returns the one of least norm. With several targets, y of shape (n, T), each has a fit of its
-    own; `gap_` is the largest of their gaps.
+    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2``, where ``s_i`` is the sample weight. If
+    the solution is not unique, the minimum-norm solution is returned. If y has shape (n_samples,
+    n_targets), each target is fitted separately and `gap_` is the largest of their gaps.
 
     Examples
     --------
@@ -119,15 +124,15 @@ class LinearRegression(_LeastSquares):
 
 @with_parameters
 class Ridge(_LeastSquares):
-    """Least squares penalised by the squared norm.
+    """Least squares with an L2 penalty.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 + alpha * |coef|^2``; the intercept is
-    not penalised.
+    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 + alpha * |coef|^2``, where ``s_i`` is
+    the sample weight. The intercept is not penalised.
 
     Parameters
     ----------
-    alpha : float or array-like of shape (T,)
-        Strength of the penalty, not negative. An array has a value for each column of y.
+    alpha : float or array-like of shape (n_targets,)
+        Strength of the L2 penalty. Must be non-negative. An array gives one value per target.
 
     Attributes
     ----------
@@ -149,39 +154,39 @@ class Ridge(_LeastSquares):
         alphas = np.asarray(self.alpha)
         is_plain = alphas.ndim <= 1 and alphas.dtype.kind in "iuf"
         if not (is_plain and np.all(np.isfinite(alphas) & (alphas >= 0.0))):
-            words = "a finite number >= 0, or one for each column of y"
-            raise wrong_argument(self, "alpha", words)
+            expected = "a finite number >= 0, or one for each column of y"
+            raise wrong_argument(self, "alpha", expected)
 
-    def _strength(self, survey: Survey) -> float:
-        alphas, n_targets = np.ravel(self.alpha), max(len(survey.targets), 1)
+    def _strength(self, summary: DataSummary) -> float:
+        alphas, n_targets = np.ravel(self.alpha), max(len(summary.targets), 1)
         if len(alphas) not in (1, n_targets):
             raise IncompatibleError(
                 f"Ridge(alpha=...): Number of targets and number of penalties do not correspond: "
                 f"{len(alphas)} != {n_targets}; give one alpha, or one for each column of y"
             )
-        return 2.0 * float(alphas[survey.target if len(alphas) > 1 else 0])
+        return 2.0 * float(alphas[summary.target if len(alphas) > 1 else 0])
 
 
 @with_parameters
 class Lasso(_LeastSquares):
-    """Least squares penalised by the sum of absolute values.
+    """Least squares with an L1 penalty.
 
-    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * |coef|_1``; the
-    intercept is not penalised.
+    Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * |coef|_1``,
+    where ``s_i`` is the sample weight. The intercept is not penalised.
 
     Parameters
     ----------
     alpha : float
-        Strength of the penalty, not negative.
+        Strength of the penalty. Must be non-negative.
     solver : {"auto", "newton"}
-        Both are the proximal Newton method, which takes one pass over the data for up to 150
-        columns, and three or four beyond.
+        Both use the proximal Newton method, which takes one pass over the data for up to 150
+        features, and three or four passes for more.
 
     Attributes
     ----------
-    dual_gap_ : float, or ndarray of shape (T,)
-        Upper bound of objective - optimum.
-    sparse_coef_ : CSR matrix of shape (1, p) or (T, p)
+    dual_gap_ : float or ndarray of shape (n_targets,)
+        Upper bound on the difference between the objective and its optimum.
+    sparse_coef_ : CSR matrix of shape (1, n_features) or (n_targets, n_features)
 
     Examples
     --------
@@ -195,12 +200,12 @@ class Lasso(_LeastSquares):
     random_state: Any = no_effect(None)
     selection: str = no_effect("cyclic")
 
-    l1_ratio = 1.0  # a parameter of `ElasticNet`
+    l1_ratio = 1.0  # `ElasticNet` exposes this as a parameter
     _needs_newton = "alpha", "lacks the proximal step that an L1 penalty needs"
 
     @property
     def sparse_coef_(self) -> scipy.sparse.csr_matrix:
-        """Coefficients as a sparse matrix of shape (1, p), or (T, p) for T targets."""
+        """The coefficients as a sparse matrix, with one row per target."""
         return scipy.sparse.csr_matrix(self.coef_)
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
@@ -208,22 +213,23 @@ class Lasso(_LeastSquares):
         gaps = [float(outcome.state.gap * outcome.state.value) for outcome in outcomes]
         self.dual_gap_ = gaps[0] if len(gaps) == 1 else np.array(gaps)
 
-    def _formulate(self, survey: Survey) -> Problem:
+    def _formulate(self, summary: DataSummary) -> Problem:
         penalty = _elastic_net(float(self.alpha), float(self.l1_ratio), self.positive)
-        return Problem(SquaredLoss(), penalty, 1.0 / survey.weight, survey, self.fit_intercept)
+        return Problem(SquaredLoss(), penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
 
 @with_parameters
 class ElasticNet(Lasso):
-    """Least squares penalised by absolute values and squares.
+    """Least squares with combined L1 and L2 penalties.
 
     Minimises ``sum_i s_i * (y_i - x_i coef - intercept)^2 / (2 sum_i s_i) + alpha * (l1_ratio *
-    |coef|_1 + (1 - l1_ratio) / 2 * |coef|^2)``; the intercept is not penalised.
+    |coef|_1 + (1 - l1_ratio) / 2 * |coef|^2)``, where ``s_i`` is the sample weight. The intercept
+    is not penalised.
 
     Parameters
     ----------
     l1_ratio : float
-        Share of the L1 norm in the penalty, from 0 to 1.
+        The elastic-net mixing parameter, from 0 (pure L2 penalty) to 1 (pure L1 penalty).
 
     Examples
     --------
@@ -232,7 +238,7 @@ class ElasticNet(Lasso):
     array([0.6, 0. ])
     """
 
-    l1_ratio: Share = 0.5
+    l1_ratio: Fraction = 0.5
 
 
 def _elastic_net(alpha: float, l1_ratio: float, is_positive: bool) -> ElasticNetPenalty:
@@ -243,34 +249,34 @@ def _elastic_net(alpha: float, l1_ratio: float, is_positive: bool) -> ElasticNet
 class RidgeCV(JointlySolved, LinearRegressor):
     """Ridge regression whose `alpha` is chosen by cross-validation.
 
-    Three passes over the data suffice, whatever the number of alphas and folds: a survey, the sums
-    of each fold, and the scores.
+    The fit takes three passes over the data, regardless of the number of alphas and folds: one for
+    the data summary, one for the sums of each fold, and one for the scores.
 
     Parameters
     ----------
     alphas : float or list of float
-        Values to try, not negative; positive if `cv` is None.
+        Penalty strengths to try. They must be non-negative, and positive if `cv` is None.
     scoring : {"r2", "neg_mean_squared_error"} or None
-        The best alpha has the highest score, averaged over the folds. None is R2, or the negative
-        mean squared error if `cv` is None.
+        The alpha with the highest mean score over the folds is selected. None means R2, or the
+        negative mean squared error if `cv` is None.
     cv : int, splitter, iterable or None
-        None leaves each row out in turn, in closed form. A number means so many folds of
-        consecutive rows; see `LogisticRegressionCV` for the other kinds. Sample weights count in
-        the scores.
+        None uses leave-one-out cross-validation, computed in closed form. An integer gives the
+        number of unshuffled folds; see `LogisticRegressionCV` for the other options. The scores are
+        weighted by the sample weights.
     store_cv_results : bool
-        Keep the result of each left-out row in `cv_results_`. This reads the rows once more, in
-        this process. Only if `cv` is None.
+        Whether to store each sample's leave-one-out result in `cv_results_`. This reads the data
+        once more, in this process. Requires ``cv=None``.
     alpha_per_target : bool
-        Choose an alpha for each column of y. Only if `cv` is None.
+        Whether to choose a separate alpha for each target. Requires ``cv=None``.
 
     Attributes
     ----------
-    alpha_ : float, or ndarray of shape (T,)
-    best_score_ : float, or ndarray of shape (T,)
+    alpha_ : float or ndarray of shape (n_targets,)
+    best_score_ : float or ndarray of shape (n_targets,)
         Score of the best alpha, averaged over the folds.
-    cv_results_ : ndarray of shape (n, m) or (n, T, m)
-        Weighted squared error of each left-out row for each alpha, or its prediction if there is a
-        `scoring`. Only with `store_cv_results`.
+    cv_results_ : ndarray of shape (n_samples, n_alphas) or (n_samples, n_targets, n_alphas)
+        The weighted leave-one-out squared error of each sample for each alpha, or the leave-one-out
+        prediction if `scoring` is given. Only available with ``store_cv_results=True``.
 
     Examples
     --------
@@ -288,50 +294,58 @@ class RidgeCV(JointlySolved, LinearRegressor):
     alpha_per_target: bool = False
     gcv_mode: str | None = no_effect(None)
 
-    _takes_columns = True
+    _is_multi_output = True
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         self._values()
         if self.scoring is not None:
-            metric_of("RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error")))
+            get_metric("RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error")))
         for argument in ("store_cv_results", "alpha_per_target"):
             if self.cv is not None and getattr(self, argument):
                 raise IncompatibleError(
-                    f"RidgeCV: cv!=None and {argument}=True are incompatible; leave cv out to have "
-                    "each row left out"
+                    f"RidgeCV: cv!=None and {argument}=True are incompatible; use cv=None for "
+                    "leave-one-out cross-validation"
                 )
 
     def _values(self) -> Array:
         alphas = np.atleast_1d(np.asarray(self.alphas))
-        return penalty_values("RidgeCV", "alphas", alphas, has_zero=self.cv is not None)
+        return penalty_values("RidgeCV", "alphas", alphas, allow_zero=self.cv is not None)
 
-    def _pose(self, survey: Survey) -> tuple[list[Problem], folds.Metric, float]:
+    def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
         metric: folds.Metric = folds.NegativeSquaredError()
         if self.scoring is None and self.cv is None:
-            metric = folds.NegativeSquaredError(survey.n_rows)
+            metric = folds.NegativeSquaredError(summary.n_rows)
         elif self.scoring != "neg_mean_squared_error":
-            metric = folds.Determination(survey.target_moment1 / survey.weight)
+            metric = folds.R2Score(summary.target_moment1 / summary.weight)
         alphas = self._values()
-        # For a solution of least norm, as in `_LeastSquares`. All problems must share one scaling.
-        alike = bool(np.any(alphas == 0.0))
+        # As in `_LeastSquares`, alpha = 0 needs isotropic scaling for a minimum-norm solution. All
+        # the problems must use the same scaling, so it then applies to every alpha.
+        is_isotropic = bool(np.any(alphas == 0.0))
         penalties = [ElasticNetPenalty(2.0 * alpha, 0.0) for alpha in alphas]
-        of_survey = 2.0, survey, self.fit_intercept, alike
-        return [Problem(SquaredLoss(), each, *of_survey) for each in penalties], metric, self.tol
+        shared_arguments = 2.0, summary, self.fit_intercept, is_isotropic
+        return (
+            [Problem(SquaredLoss(), each, *shared_arguments) for each in penalties],
+            metric,
+            self.tol,
+        )
 
-    def _make_folds(self, source: Source, survey: Survey) -> tuple[int, Sequence[folds.BlockFolds]]:
+    def _make_folds(
+        self, source: Source, summary: DataSummary
+    ) -> tuple[int, Sequence[folds.BlockFolds]]:
         if self.store_cv_results and source.columns.is_owned:
             raise IncompatibleError(
                 "RidgeCV(store_cv_results=True) keeps a value for each row, and these rows must "
-                "stay with their owners: leave store_cv_results out"
+                "stay with their parties: use store_cv_results=False"
             )
         if self.cv is None:
             return 1, folds.consecutive_folds(source.row_chunks, 1)
-        return super()._make_folds(source, survey)
+        return super()._make_folds(source, summary)
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
-        # The objective is quadratic, so the sums of the folds also gave the solution for all rows.
-        # Only if residuals are so small that rounding hides the gap does it take another pass.
+        # The objective is quadratic, so the per-fold sums have already given the solution for all
+        # rows. Another pass is needed only if the residuals are so small that rounding errors mask
+        # the gap.
         joint, number = state.joint, solver.whole[state.best]
         before, gap = float(joint.value[number]), float(joint.left[number])
         value = before - float(joint.decrease[number])
@@ -351,14 +365,14 @@ class RidgeCV(JointlySolved, LinearRegressor):
         self.best_score_ = float(scores[0]) if is_common else scores
         self.__dict__.pop("cv_results_", None)
         if self.store_cv_results:
-            results = self._results_of_rows(source, solvers, states)
-            has_columns = bool(solvers[0].problems[0].survey.targets)
+            results = self._compute_cv_results(source, solvers, states)
+            has_columns = bool(solvers[0].problems[0].summary.targets)
             self.cv_results_ = results if has_columns else results[:, 0]
 
-    def _results_of_rows(
+    def _compute_cv_results(
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> Array:
-        """Compute the results of each left-out row, shape (n, T, m), block by block."""
+        """Compute `cv_results_` block by block, shape (n_samples, n_targets, n_alphas)."""
         blocks, queries = [], []
         with single_threaded_blas():
             for solver, state in zip(solvers, states, strict=True):
@@ -381,35 +395,35 @@ class RidgeCV(JointlySolved, LinearRegressor):
 class LassoCV(CrossValidated, LinearRegressor):
     """Lasso whose penalty is chosen by cross-validation.
 
-    One pass over the data computes the sums of each fold, from which the models of all penalties
-    and folds are solved. The penalty with the lowest mean squared error, averaged over the folds,
-    is used to fit all rows. See `Lasso` for the objective.
+    A single pass over the data computes the sums of each fold, from which the regularisation paths
+    of all folds are solved. The penalty with the lowest mean squared error, averaged over the
+    folds, is then used to refit on all samples. See `Lasso` for the objective.
 
     Parameters
     ----------
     eps : float
-        Smallest penalty over the largest, if `alphas` is a number.
-    alphas : int or array-like of shape (m,)
-        Penalties to try, not negative. A number m means m penalties on a logarithmic scale; the
-        largest is the smallest one that makes all coefficients zero.
+        Ratio of the smallest penalty to the largest. Only used if `alphas` is an integer.
+    alphas : int or array-like of shape (n_alphas,)
+        Penalty strengths to try, which must be non-negative. An integer gives that many values on a
+        logarithmic scale, starting from the smallest penalty that makes all coefficients zero.
     cv : int, splitter, iterable or None
-        Number of folds of consecutive rows, or a `KFold`; None is 5 folds. Data in this process
-        may have any splitter or list of splits whose test sets divide the rows.
+        The number of unshuffled folds, or a `KFold`. None means 5 folds. For data in this process,
+        you can pass any splitter or list of splits whose test sets partition the samples.
     positive : bool
-        Rule out negative coefficients.
+        Whether to constrain the coefficients to be non-negative.
 
     Attributes
     ----------
-    coef_ : ndarray of shape (p,)
+    coef_ : ndarray of shape (n_features,)
     intercept_ : float
     alpha_ : float
-        Best penalty.
-    alphas_ : ndarray of shape (m,)
-        Penalties in falling order.
-    mse_path_ : ndarray of shape (m, n_folds)
-        Mean squared errors on the held-out rows, with their sample weights.
+        The selected penalty strength.
+    alphas_ : ndarray of shape (n_alphas,)
+        The penalty strengths that were tried, in decreasing order.
+    mse_path_ : ndarray of shape (n_alphas, n_folds)
+        Mean squared error on each validation fold, weighted by the sample weights.
     dual_gap_ : float
-        Upper bound of objective - optimum.
+        Upper bound on the difference between the objective and its optimum.
 
     Examples
     --------
@@ -419,7 +433,7 @@ class LassoCV(CrossValidated, LinearRegressor):
     0.1
     """
 
-    eps: InnerShare = 1e-3
+    eps: OpenFraction = 1e-3
     alphas: Any = 100
     cv: Any = None
     positive: bool = False
@@ -430,29 +444,29 @@ class LassoCV(CrossValidated, LinearRegressor):
     random_state: Any = no_effect(None)
     selection: str = no_effect("cyclic")
 
-    l1_ratio = 1.0  # a parameter of `ElasticNetCV`
+    l1_ratio = 1.0  # `ElasticNetCV` exposes this as a parameter
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        read_penalties(type(self).__name__, "alphas", self.alphas, has_zero=True)
+        read_penalties(type(self).__name__, "alphas", self.alphas, allow_zero=True)
 
     def _minimise(self, run: Run) -> list[Outcome]:
-        survey = self._survey(run)
-        n_folds, held_out = self._make_folds(run.source, survey.total)
+        summary = self._summarize_data(run)
+        n_folds, block_folds = self._make_folds(run.source, summary.total)
         name, n_columns = type(self).__name__, len(run.source.feature_names)
         nbytes = 8 * n_folds * (n_columns + 1) ** 2
-        if nbytes > _MOST_GRAM_BYTES:
+        if nbytes > _MAX_GRAM_BYTES:
             raise IncompatibleError(
-                f"{name} takes a Gram matrix of every fold, and those of {n_columns} columns and "
-                f"{n_folds} folds have {nbytes / 1e9:.3g} GB, more than "
-                f"{_MOST_GRAM_BYTES / 1e9:.3g}: use scikit-learn's GridSearchCV around "
-                f"{name.removesuffix('CV')}, which forms them of few columns"
+                f"{name} stores a Gram matrix per fold, and {n_columns} columns and {n_folds} "
+                f"folds need {nbytes / 1e9:.3g} GB, more than {_MAX_GRAM_BYTES / 1e9:.3g} GB: use "
+                f"scikit-learn's GridSearchCV on {name.removesuffix('CV')}, which forms the Gram "
+                "matrix for only a few columns"
             )
-        free, factor = ElasticNetPenalty(0.0, 0.0, self.positive), 1.0 / survey.total.weight
-        problem = Problem(SquaredLoss(), free, factor, survey.total, self.fit_intercept)
+        no_penalty, factor = ElasticNetPenalty(0.0, 0.0, self.positive), 1.0 / summary.total.weight
+        problem = Problem(SquaredLoss(), no_penalty, factor, summary.total, self.fit_intercept)
         first = PathSolver(
             problem,
-            folds.FoldEncoder(TargetEncoder(), held_out),
+            folds.FoldEncoder(TargetEncoder(), block_folds),
             n_folds,
             np.atleast_1d(np.asarray(self.l1_ratio, dtype=np.float64)),
             self.alphas,
@@ -460,15 +474,15 @@ class LassoCV(CrossValidated, LinearRegressor):
             self.tol,
             self._max_iter,
         )
-        search = InTurn(first, first.follow)
-        (path, last), passes = self._search(run, "path", problem, search, survey)
+        search = SequentialSolver(first, first.follow)
+        (path, last), passes = self._search(run, "path", problem, search, summary)
         is_single = len(path.alphas) == 1
         is_same = is_single or not isinstance(self.alphas, Integral)
         self.alphas_: Any = path.alphas[0] if is_same else path.alphas
         self.mse_path_: Any = path.errors[0] if is_single else path.errors
         self.alpha_, self.l1_ratio_, final = path.alpha, path.l1_ratio, last.solver
         self.dual_gap_ = float(final.gap * final.value)
-        best, _ = first.find_best(path)
+        best, _ = first.make_best_problem(path)
         return [Outcome(best, final, passes)]
 
 
@@ -476,23 +490,24 @@ class LassoCV(CrossValidated, LinearRegressor):
 class ElasticNetCV(LassoCV):
     """Elastic net whose `alpha` and `l1_ratio` are chosen by cross-validation.
 
-    One pass over the data computes the sums of each fold, from which all models are solved. The
-    pair with the lowest mean squared error, averaged over the folds, is used to fit all rows. See
-    `ElasticNet` for the objective.
+    A single pass over the data computes the sums of each fold, from which all the models are
+    solved. The pair with the lowest mean squared error, averaged over the folds, is then used to
+    refit on all samples. See `ElasticNet` for the objective.
 
     Parameters
     ----------
-    l1_ratio : float or array-like of shape (r,)
-        Shares of the L1 norm in the penalty, from 0 to 1; above 0 if `alphas` is a number.
+    l1_ratio : float or array-like of shape (n_l1_ratios,)
+        Elastic-net mixing parameters to try, from 0 (pure L2 penalty) to 1 (pure L1 penalty). They
+        must be positive if `alphas` is an integer.
 
     Attributes
     ----------
     alpha_, l1_ratio_ : float
-        Best values.
-    alphas_ : ndarray of shape (m,), or (r, m) if `alphas` is a number
-        Penalties in falling order.
-    mse_path_ : ndarray of shape (m, n_folds), or (r, m, n_folds)
-        Mean squared errors on the held-out rows, with their sample weights.
+        The selected values.
+    alphas_ : ndarray of shape (n_alphas,), or (n_l1_ratios, n_alphas) if `alphas` is an integer
+        The penalty strengths that were tried, in decreasing order.
+    mse_path_ : ndarray of shape (n_alphas, n_folds) or (n_l1_ratios, n_alphas, n_folds)
+        Mean squared error on each validation fold, weighted by the sample weights.
 
     Examples
     --------
@@ -513,40 +528,40 @@ class ElasticNetCV(LassoCV):
             raise wrong_argument(self, "l1_ratio", "one or more numbers from 0 to 1")
         if isinstance(self.alphas, Integral) and not np.all(ratios > 0.0):
             raise ValueError(
-                "ElasticNetCV(l1_ratio=0, alphas=...): no penalty of squares makes all "
+                "ElasticNetCV(l1_ratio=0, alphas=...): a pure L2 penalty never makes all "
                 "coefficients zero, so the penalties must be listed: alphas=[...]"
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PathState(State):
-    """State of `PathSolver`: penalties in falling order, and the errors of their models."""
+    """State of `PathSolver`: the penalties in decreasing order and their validation errors."""
 
-    alphas: Array  # one row for each of the r values of l1_ratio, shape (r, m)
-    errors: Array  # mean squared errors on the held-out rows, shape (r, m, n_folds)
-    # Penalty of the best model, and the share of the L1 norm in it.
+    alphas: Array  # m penalties for each of the r values of l1_ratio, shape (r, m)
+    errors: Array  # mean squared error on each validation fold, shape (r, m, n_folds)
+    # Hyperparameters of the best model.
     alpha: float = 0.0
     l1_ratio: float = 0.0
-    told: ProximalNewtonState  # of the method for the best model, after its first evaluation
+    told: ProximalNewtonState  # state of the best model's solver after its first evaluation
 
 
 @dataclass(frozen=True, eq=False)
 class PathSolver(Solver[PathState]):
-    """Solves the models of all penalties and folds from the sums of one round."""
+    """Computes the regularisation paths of all folds from the sums of a single round."""
 
     problem: Problem  # without a penalty
     encoder: folds.FoldEncoder
     n_folds: int
     ratios: Array  # values of `l1_ratio`, shape (r,)
-    alphas: Any  # penalties, or their number
-    eps: float  # the smallest over the largest, if they are not given
+    alphas: Any  # the penalties, or how many to generate
+    eps: float  # ratio of the smallest to the largest penalty in a generated grid
     tol: float
     max_iter: int
 
     def start(self) -> PathState:
-        none, first = np.empty((0, 0)), self.problem.start()
+        empty, first = np.empty((0, 0)), self.problem.start()
         method = ProximalNewton.from_problem(self.problem, 0.0, 1)
-        return PathState(alphas=none, errors=none, told=method.start(first))
+        return PathState(alphas=empty, errors=empty, told=method.start(first))
 
     def steps(self, state: PathState) -> Sequence[Step]:
         return (self.encoder,)
@@ -559,29 +574,29 @@ class PathSolver(Solver[PathState]):
         (sums,) = answer.answers
         if not np.isfinite(sums.total.gradient).all():
             raise NotFiniteError(
-                "sums over the rows are not finite: rescale X, y or sample_weight, which overflow"
+                "the sums are not finite because of overflow: rescale X, y or sample_weight"
             )
         alphas, errors = self._solve_all(sums)
         ratio, best = divmod(int(np.argmin(errors.mean(axis=2))), alphas.shape[1])
         alpha, l1_ratio = float(alphas[ratio, best]), float(self.ratios[ratio])
         state = replace(state, alphas=alphas, errors=errors, alpha=alpha, l1_ratio=l1_ratio)
-        problem, method = self.find_best(state)
+        problem, method = self.make_best_problem(state)
         first = problem.start()
         told = method.tell(method.start(first), problem.evaluation(first, sums.total))
-        reason = check_convergence(is_exact=True)  # one pass has all sums
+        reason = check_convergence(is_exact=True)  # a single pass provides all the sums
         return replace(
             state, value=told.value, gap=told.gap, n_iter=told.n_iter, reason=reason, told=told
         )
 
     def _solve_all(self, sums: folds.FoldStatistics) -> tuple[Array, Array]:
-        """Solve for all penalties and training sets, and score on the held-out rows."""
+        """Return the penalty grid and the validation error of every penalty on every fold."""
         theta = self.problem.request(Ask(self.problem.start(), 1)).theta[0]
         intercept = float(theta[-1]) if self.problem.fit_intercept else None
         weight, positive = sums.weight, self.problem.penalty.is_positive
         if not np.all(weight > 0.0):
             raise DataError(
                 f"sample_weight is zero in every row of fold {int(np.argmin(weight))}: use fewer "
-                "folds, or others"
+                "folds, or different ones"
             )
         if isinstance(self.alphas, Integral):
             whole = MeanProducts.from_sums(sums.total, intercept, float(weight.sum()))
@@ -591,28 +606,31 @@ class PathSolver(Solver[PathState]):
             given = np.sort(np.asarray(self.alphas, dtype=np.float64))[::-1]
             alphas = np.tile(given, (len(self.ratios), 1))
         errors = np.empty((*alphas.shape, len(weight)))
-        for k, held_out in enumerate(sums.folds):
-            if held_out is None:
+        for k, validation in enumerate(sums.folds):
+            if validation is None:
                 raise DataError(f"fold {k} has no rows: use fewer folds")
             products = MeanProducts.from_sums(sums.training(k), intercept, sums.training_weight(k))
             for r, ratio in enumerate(self.ratios):
                 path = products.coefficients(alphas[r], float(ratio), positive)
                 for a, coef in enumerate(path):
-                    here = np.append(coef, products.intercept(coef))[: len(theta)]
-                    errors[r, a, k] = 2.0 * squared_loss_after(held_out, here - theta) / weight[k]
+                    fitted_theta = np.append(coef, products.intercept(coef))[: len(theta)]
+                    errors[r, a, k] = (
+                        2.0 * squared_loss_after(validation, fitted_theta - theta) / weight[k]
+                    )
         return alphas, errors
 
-    def find_best(self, state: PathState) -> tuple[Problem, ProximalNewton]:
-        """Return the problem of the best pair of penalties, and the method that solves it."""
+    def make_best_problem(self, state: PathState) -> tuple[Problem, ProximalNewton]:
+        """Return the problem for the best alpha and l1_ratio, and a solver for it."""
         is_positive = self.problem.penalty.is_positive
         penalty = _elastic_net(state.alpha, state.l1_ratio, is_positive)
         problem = replace(self.problem, penalty=penalty)
-        # The sums of all rows and columns are known: no samples, no selection of columns.
+        # The sums over all rows and features are already known, so neither subsampling nor feature
+        # screening is needed.
         method = ProximalNewton.from_problem(problem, self.tol, self.max_iter)
-        return problem, replace(method, shares=(1.0,), is_screened=False)
+        return problem, replace(method, fractions=(1.0,), is_screened=False)
 
     def follow(self, state: PathState) -> Solver[Any]:
-        """Return the solver for all rows, if one evaluation has not solved the best model."""
+        """Return the solver that refits the best model, unless its first evaluation converged."""
         if state.told.reason:
             return KnownMinimum(state.told)
-        return Minimisation(*self.find_best(state), state.told.trial)
+        return Minimisation(*self.make_best_problem(state), state.told.trial)

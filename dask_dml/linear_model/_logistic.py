@@ -1,4 +1,4 @@
-"""Logistic regression of two or more classes."""
+"""Binary and multinomial logistic regression."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import numpy as np
 
 from dask_dml._base.estimator import ask
 from dask_dml._data.block_source import Source
-from dask_dml._engine.data_summary import Survey, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import ElasticNetPenalty, LogisticLoss, MultinomialLoss
-from dask_dml._utils.param_validation import PositiveOrInf, Share, no_effect, with_parameters
+from dask_dml._utils.param_validation import Fraction, PositiveOrInf, no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, SolverParameters
 from dask_dml.linear_model._cross_validation import (
     JointlySolved,
-    metric_of,
+    get_metric,
     penalty_values,
     read_penalties,
 )
@@ -30,7 +30,7 @@ from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Outcome
 from dask_dml.linear_model._solvers.protocol import SolverState
 
-# `l1_ratio` for each name of a penalty that implies one.
+# The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
 
 
@@ -39,25 +39,25 @@ def _log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
 
 
 class LogisticClassifier(LinearClassifier):
-    """Base of both logistic regressions, with the probabilities of classes."""
+    """Base class for `LogisticRegression` and `LogisticRegressionCV`."""
 
-    def _problem(self, C: float, l1_ratio: float, survey: Survey) -> Problem:
-        """Return the optimisation problem of one penalty; the survey has the class weights."""
-        loss, factor = _log_loss(len(survey.classes)), float(C)
+    def _problem(self, C: float, l1_ratio: float, summary: DataSummary) -> Problem:
+        """Build the problem for one penalty; `summary` already includes the class weights."""
+        loss, factor = _log_loss(len(summary.classes)), float(C)
         penalty = ElasticNetPenalty(1.0 - l1_ratio, l1_ratio)
         if factor == np.inf:
             factor, penalty = 1.0, ElasticNetPenalty(0.0, 0.0)
-        return Problem(loss, penalty, factor, survey, self.fit_intercept)
+        return Problem(loss, penalty, factor, summary, self.fit_intercept)
 
     _has_log_odds = True
 
     def predict_proba(self, X: Any) -> Any:
-        """Predict the probabilities of the classes, shape (n, K), in the order of `classes_`."""
-        return self._map_scores(X, self._loss().probabilities, np.float64)
+        """Predict class probabilities, shape (n_samples, n_classes), ordered as in `classes_`."""
+        return self._map_raw_predictions(X, self._loss().probabilities, np.float64)
 
     def predict_log_proba(self, X: Any) -> Any:
-        """Predict the logarithms of the probabilities, shape (n, K)."""
-        return self._map_scores(X, self._loss().log_probabilities, np.float64)
+        """Predict class log-probabilities, shape (n_samples, n_classes)."""
+        return self._map_raw_predictions(X, self._loss().log_probabilities, np.float64)
 
     def _loss(self) -> LogisticLoss | MultinomialLoss:
         self._check_whole("predict alone")
@@ -66,17 +66,18 @@ class LogisticClassifier(LinearClassifier):
 
 @with_parameters
 class LogisticRegression(SolverParameters, LogisticClassifier):
-    r"""Logistic regression of two or more classes, penalised by the squared norm or elastic net.
+    r"""Binary or multinomial logistic regression with an L2, L1 or elastic-net penalty.
 
-    Minimises ``C * sum_i s_i * log_loss_i + 0.5 * |coef|^2``, where s_i is the weight of the row
-    times that of its class; the intercept is not penalised. This is scikit-learn's objective.
+    Minimises ``C * sum_i s_i * log_loss_i + 0.5 * |coef|^2``, where ``s_i`` is the sample weight
+    times the class weight. The intercept is not penalised. This is the same objective as in
+    scikit-learn.
 
     Parameters
     ----------
     C : float
-        Inverse strength of the penalty, positive; ``inf`` for none.
+        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty.
     l1_ratio : float
-        Share of the L1 norm in the penalty, which then is ``l1_ratio * |coef|_1 + (1 - l1_ratio) *
+        The elastic-net mixing parameter. The penalty is ``l1_ratio * |coef|_1 + (1 - l1_ratio) *
         0.5 * |coef|^2``.
     penalty : {"l1", "l2", "elasticnet"} or None
         Deprecated: use `l1_ratio`, and ``C=inf`` for no penalty.
@@ -99,12 +100,12 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
     """
 
     _advice: ClassVar[dict[str, str]] = {
-        NO_OPTIMUM: "The classes are separable, all of their rows or some, and without a penalty "
-        "nothing keeps the coefficients finite; set C to a finite number"
+        NO_OPTIMUM: "The classes are separable, completely or in part, so the coefficients diverge "
+        "without a penalty; set C to a finite number"
     }
 
     C: PositiveOrInf = field(default=1.0, kw_only=False)
-    l1_ratio: Share | None = 0.0
+    l1_ratio: Fraction | None = 0.0
     class_weight: Any = None
     penalty: Literal["l1", "l2", "elasticnet", "deprecated"] | None = "deprecated"
     dual: bool = no_effect(False)
@@ -121,29 +122,29 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         elif ratio and self.penalty in _RATIOS and ratio != _RATIOS[self.penalty]:
             message = f"Inconsistent values: penalty={self.penalty} with l1_ratio={ratio}"
         if message:
-            warnings.warn(f"{message}: give l1_ratio and C alone", UserWarning, stacklevel=3)
+            warnings.warn(f"{message}: use only l1_ratio and C", UserWarning, stacklevel=3)
 
     @property
     def _ratio(self) -> float:
-        """Share of the L1 norm in the penalty, which the deprecated `penalty` may override."""
+        """The effective `l1_ratio`, which the deprecated `penalty` parameter may override."""
         return _RATIOS.get(self.penalty, float(self.l1_ratio or 0.0))
 
     @property
     def _needs_newton(self) -> tuple[str, str] | None:
-        lack = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
-        return lack if self._ratio else None
+        requirement = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
+        return requirement if self._ratio else None
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
         super()._set_solutions(outcomes)
         self.n_iter_ = np.array([self.n_iter_], dtype=np.int32)
 
-    def _formulate(self, survey: Survey) -> Problem:
-        return self._problem(np.inf if self.penalty is None else self.C, self._ratio, survey)
+    def _formulate(self, summary: DataSummary) -> Problem:
+        return self._problem(np.inf if self.penalty is None else self.C, self._ratio, summary)
 
 
-# Another draw of the rows would change the objective by about (coefficients / rows). The models of
-# the folds are solved to this share of it, which hardly affects their ranking.
-_STATISTICAL_SHARE = 3e-3
+# Resampling the data would change the objective by about n_coefficients / n_samples. The per-fold
+# models are solved to this fraction of that statistical error, which barely affects their ranking.
+_PATH_TOL_FACTOR = 3e-3
 
 # Values of `scoring` that mean accuracy; "warn" is scikit-learn's default.
 _ACCURACY = (None, "warn", "accuracy")
@@ -152,67 +153,69 @@ _METRICS: dict[str, folds.Metric] = {
     "accuracy": folds.Accuracy(),
     "neg_log_loss": folds.NegativeLogLoss(),
     "neg_brier_score": folds.NegativeBrierScore(),
-    "average_precision": folds.Area("average_precision_score"),
+    "average_precision": folds.AreaUnderCurve("average_precision_score"),
     "f1": folds.F1(),
-    "roc_auc": folds.Area("roc_auc_score"),
+    "roc_auc": folds.AreaUnderCurve("roc_auc_score"),
 }
-# These look for the second of two classes.
-_OF_TWO_CLASSES = ("average_precision", "f1", "roc_auc")
+# These metrics need a binary target, and treat the second class as positive.
+_BINARY_METRICS = ("average_precision", "f1", "roc_auc")
 
 
 @with_parameters
 class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     r"""Logistic regression whose penalty is chosen by cross-validation.
 
-    Every pass over the data serves the models of all folds and penalties, as `docs/methods.md`
-    explains. The model of the best penalty is then fitted to all rows. See `LogisticRegression` for
-    the objective.
+    Each pass over the data is shared by the models for all folds and penalties, as explained in
+    `docs/methods.md`. The model with the best penalty is then refitted on all samples. See
+    `LogisticRegression` for the objective.
 
     Parameters
     ----------
     Cs : int or list of float
-        Values of C to try; ``inf`` is no penalty. A number n means n values from 1e-4 to 1e4 on a
-        logarithmic scale.
+        Values of C to try, where ``inf`` means no penalty. An integer gives that many values from
+        1e-4 to 1e4 on a logarithmic scale.
     l1_ratios : sequence of float
         Values of `l1_ratio` to try with every C.
     cv : int, splitter, iterable or None
-        Number of stratified folds, not shuffled; None is 5. Data in this process may have any
-        scikit-learn splitter, or pairs of training and test rows, whose test rows divide the data.
+        The number of stratified, unshuffled folds. None means 5. For data in this process, you can
+        pass any scikit-learn splitter or (train, test) index pairs whose test sets partition the
+        samples.
     scoring : str or None
-        "accuracy", "neg_log_loss", "neg_brier_score", or for two classes "roc_auc",
-        "average_precision" or "f1"; None is accuracy. The best model has the highest score,
-        averaged over the folds; of equals, the first C. Held-out rows count with their sample
-        weights, without class weights. The two areas need the scores of all rows in this process:
-        8 bytes for each row and penalty.
+        "accuracy", "neg_log_loss" or "neg_brier_score", or for binary targets also "roc_auc",
+        "average_precision" or "f1". None means accuracy. The model with the highest mean score over
+        the folds is selected, with ties going to the first C. Scores use the sample weights but not
+        the class weights. "roc_auc" and "average_precision" collect all predictions in this
+        process, which takes 8 bytes per sample and penalty.
     tol : float
-        Relative gap of the model that is fitted to all rows.
+        Tolerance on the relative optimality gap of the final model, which is fitted on all samples.
     path_tol : float or None
-        Estimated relative gap of the models of the folds, which mostly exceeds the true gap ten to
-        a hundred times. None is ``0.003 * coefficients / rows``, but not less than `tol`: well
-        below what another draw of the rows would change.
+        Tolerance on the estimated relative gap of the per-fold models. The estimate is usually 10
+        to 100 times the true gap. None means ``max(tol, 0.003 * n_coefficients / n_samples)``,
+        which is well below the statistical error of the objective.
     max_iter : int
-        Most Newton steps of a model.
+        Maximum number of Newton steps per model.
     class_weight : dict, "balanced" or None
-        Factor on the weights of each class in training; "balanced" counts the classes of all rows.
+        Class weights used in training. "balanced" uses the class frequencies of the whole dataset.
     refit : bool
-        False fits no model to all rows. The coefficients, `C_` and `l1_ratio_` are then averages of
-        the best model of each fold, and `gap_` is nan.
+        Whether to refit on all samples. If False, the coefficients, `C_` and `l1_ratio_` are
+        averaged over the best model of each fold, and `gap_` is NaN.
     penalty : {"l1", "l2", "elasticnet"} or None
         Deprecated: use `l1_ratios`.
     use_legacy_attributes : bool
-        Give the attributes the types and shapes of scikit-learn up to 1.9.
+        Whether the fitted attributes use the types and shapes of scikit-learn 1.9 and earlier.
     solver : str
-        Any solver of `LogisticRegression` is accepted, and has no effect.
+        Any solver of `LogisticRegression` is accepted, but has no effect.
 
     Attributes
     ----------
     C_, l1_ratio_ : float
-        Best values.
+        The selected values.
     Cs_, l1_ratios_ : ndarray
-        Values that were tried.
+        The values that were tried.
     scores_ : ndarray of shape (n_folds, n_l1_ratios, n_cs)
-    coefs_paths_ : ndarray of shape (n_folds, n_l1_ratios, n_cs, K, p or p + 1)
-        Coefficients of the models of the folds, with the intercept last; K is 1 for two classes.
+    coefs_paths_ : ndarray of shape (n_folds, n_l1_ratios, n_cs, n_classes, n_features [+ 1])
+        Coefficients of the per-fold models, followed by the intercept if there is one. For binary
+        targets, the class axis has length 1.
     n_iter_ : ndarray of shape (n_folds, n_l1_ratios, n_cs)
 
     Examples
@@ -250,8 +253,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     def _values(self) -> Array:
         if self.penalty is None:
             return np.array([np.inf])
-        found = read_penalties("LogisticRegressionCV", "Cs", self.Cs, has_zero=False)
-        return np.logspace(-4, 4, found) if isinstance(found, int) else found
+        values = read_penalties("LogisticRegressionCV", "Cs", self.Cs, allow_zero=False)
+        return np.logspace(-4, 4, values) if isinstance(values, int) else values
 
     def _ratios(self) -> Array:
         name = "LogisticRegressionCV"
@@ -259,7 +262,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         given = (0.0,) if is_default else self.l1_ratios
         if self.penalty in _RATIOS:
             given = (_RATIOS[self.penalty],)
-        ratios = penalty_values(name, "l1_ratios", given, has_zero=True)
+        ratios = penalty_values(name, "l1_ratios", given, allow_zero=True)
         if np.any(ratios > 1.0):
             raise ValueError(
                 f"{name}(l1_ratios=...): every value must be at most 1, found {ratios.max()}"
@@ -267,20 +270,20 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return ratios
 
     def _scorer(self) -> folds.Metric:
-        is_usual = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
-        scoring = "accuracy" if is_usual else self.scoring
-        return metric_of("LogisticRegressionCV", scoring, _METRICS)
+        is_accuracy = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
+        scoring = "accuracy" if is_accuracy else self.scoring
+        return get_metric("LogisticRegressionCV", scoring, _METRICS)
 
-    def _pose(self, survey: Survey) -> tuple[list[Problem], folds.Metric, float]:
-        if self.scoring in _OF_TWO_CLASSES and len(survey.classes) > 2:
+    def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
+        if self.scoring in _BINARY_METRICS and len(summary.classes) > 2:
             raise IncompatibleError(
                 f"LogisticRegressionCV(scoring={self.scoring!r}) is for two classes, and y has "
-                f"{len(survey.classes)}: use 'accuracy' or 'neg_log_loss'"
+                f"{len(summary.classes)}: use 'accuracy' or 'neg_log_loss'"
             )
         ratios = self._ratios().tolist()
-        problems = [self._problem(C, ratio, survey) for C in self._values() for ratio in ratios]
-        statistical = problems[0].n_coordinates / survey.n_rows
-        tol = self.path_tol or max(self.tol, _STATISTICAL_SHARE * statistical)
+        problems = [self._problem(C, ratio, summary) for C in self._values() for ratio in ratios]
+        statistical = problems[0].n_coordinates / summary.n_rows
+        tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * statistical)
         return problems, self._scorer(), tol
 
     def _set_scores(
@@ -288,37 +291,37 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     ) -> None:
         (solver,), (state,) = solvers, states
         paths = state.joint.trial[solver.scored]
-        if self.fit_intercept:  # from centred columns to those of the user
+        if self.fit_intercept:  # convert the intercepts from centred to original features
             coef, intercept = paths[..., :-1], paths[..., -1]
             intercept = intercept - coef @ solver.problems[0].center
             paths = np.concatenate([coef, intercept[..., None]], -1)
         self.Cs_, self.l1_ratios_ = self._values(), self._ratios()
-        # Models are in the order of `_pose`: by C, then by l1_ratio.
+        # `_formulate_grid` orders the models by C first, then by l1_ratio.
         shape = (len(paths), len(self.Cs_), len(self.l1_ratios_))
         self.scores_: Any = state.scores.reshape(shape).swapaxes(1, 2)
         self.coefs_paths_: Any = paths.reshape(*shape, *paths.shape[2:]).swapaxes(1, 2)
         best = state.best if self.refit else state.scores.argmax(axis=1)
-        of_C, of_ratio = np.divmod(best, shape[2])
-        self.C_: Any = float(np.mean(self.Cs_[of_C]))
-        self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[of_ratio]))
+        C_index, ratio_index = np.divmod(best, shape[2])
+        self.C_: Any = float(np.mean(self.Cs_[C_index]))
+        self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
         self.n_iter_: Any = state.joint.n_iter[solver.scored].reshape(shape).swapaxes(1, 2)
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:
-        of_folds = self.n_iter_
+        fold_n_iter = self.n_iter_
         super()._set_solutions(outcomes)
-        self.n_iter_ = of_folds
+        self.n_iter_ = fold_n_iter
         if self.use_legacy_attributes:
             self._use_legacy_attributes()
 
     def _use_legacy_attributes(self) -> None:
-        """Give the attributes the types and shapes of scikit-learn up to 1.9."""
+        """Convert the fitted attributes to the types and shapes of scikit-learn 1.9 and earlier."""
         n_outputs = len(self.coef_)
         labels = self.classes_[-n_outputs:].tolist()
         scores = self.scores_.swapaxes(1, 2)
         paths = np.moveaxis(self.coefs_paths_, (3, 0, 2, 1), (0, 1, 2, 3))
         n_iter = self.n_iter_.swapaxes(1, 2)[None]
         if self.l1_ratios is None:
-            # Without l1_ratios, scikit-learn leaves out their axis.
+            # scikit-learn omits the l1_ratio axis when l1_ratios is None.
             scores, paths, n_iter = scores[..., 0], paths[:, :, :, 0], n_iter[..., 0]
         self.scores_ = dict.fromkeys(labels, scores)
         self.coefs_paths_ = dict(zip(labels, paths, strict=True))
@@ -335,20 +338,21 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return KnownMinimum(SolverState(point, np.nan, np.nan, n_iter, state.reason))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
-        """Compute the score that `scoring` names.
+        """Score the predictions with the metric named by `scoring`.
 
         Parameters
         ----------
         X : see `fit`
-        y : array-like, dask array or Series of shape (n,); left out with a dataset
-        sample_weight : array-like, dask array or Series of shape (n,), optional
+        y : array-like, dask array or Series of shape (n_samples,)
+            True labels. Omit this if X is a dataset.
+        sample_weight : array-like, dask array or Series of shape (n_samples,), optional
         """
         if self.scoring in _ACCURACY:
             return super().score(X, y, sample_weight)
         self._check_whole("predict alone")
         coef, metric = np.column_stack([self.coef_, self.intercept_]), self._scorer()
-        every = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
-        encoder = folds.FoldEncoder(TargetEncoder(self.classes_), [every])
-        request = folds.HeldOutRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
-        answer = ask(self, request, X, y, sample_weight, (encoder,))
-        return float(metric.value(answer)[0, 0])
+        single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
+        encoder = folds.FoldEncoder(TargetEncoder(self.classes_), [single_fold])
+        request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
+        result = ask(self, request, X, y, sample_weight, (encoder,))
+        return float(metric.value(result)[0, 0])

@@ -1,7 +1,8 @@
-"""Predictions, scores and standard errors of fitted linear models, for every kind of rows.
+"""Prediction, scoring and standard errors for fitted linear models, on any kind of input.
 
-Columns may be in several blocks, also at several owners. Each block of columns is then scored by
-its own coefficients where it is, and only the scores move.
+The columns may be split into blocks, possibly held by different parties. Each column block is then
+multiplied by its own coefficients on the worker that holds it, and only these partial raw
+predictions are transferred.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ from dask_dml._engine.data_summary import TargetKind
 from dask_dml._matrix.operations import column_edges
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._inference import Summary, summary_of
+from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
-# Turns scores of shape (n, K) into predictions of shape (n,) or (n, m).
+# A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
 Finish = Callable[[Array], NDArray[Any]]
 
 
 class FittedLinearModel(Estimator):
-    """Base of the linear estimators: maps rows to scores, and explains coefficients."""
+    """Base class that provides `predict`, `score` and `summary` for the linear estimators."""
 
     solver: str
     warm_start: bool
@@ -48,44 +49,45 @@ class FittedLinearModel(Estimator):
     intercept_: Any
 
     def predict(self, X: Any) -> Any:
-        """Predict the target of rows: lazy for dask input, NumPy otherwise.
+        """Predict the target for each sample.
 
         Parameters
         ----------
         X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-            Shape (n, p).
+            Samples of shape (n_samples, n_features).
 
         Returns
         -------
-        ndarray, dask Series or dask array of shape (n,), or an array (n, T) for T targets
-            Labels of a classifier, and expected values of a regressor. For a dask DataFrame and one
-            target, the result is an aligned dask Series.
+        ndarray, dask Series or dask array of shape (n_samples,) or (n_samples, n_targets)
+            Class labels for a classifier, or expected values for a regressor. The result is lazy
+            for dask input and a NumPy array otherwise. For a dask DataFrame and a single target, it
+            is a dask Series aligned with X.
         """
         self._check_whole("predict alone")
-        return as_predictions(self._map_scores(X, *self._prediction()))
+        return as_predictions(self._map_raw_predictions(X, *self._prediction()))
 
     def _prediction(self) -> tuple[Finish, Any]:
-        """Return the function from scores to predictions, and the type of these."""
-        return (plain_scores if np.ndim(self.coef_) == 1 else np.asarray), np.float64
+        """Return the function that converts raw predictions to predictions, and its dtype."""
+        return (squeeze_outputs if np.ndim(self.coef_) == 1 else np.asarray), np.float64
 
-    def _map_scores(self, X: Any, finish: Finish, dtype: Any) -> Any:
-        """Compute ``finish(X coef + intercept)`` by blocks: lazy for lazy input, else NumPy."""
+    def _map_raw_predictions(self, X: Any, finish: Finish, dtype: Any) -> Any:
+        """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")
         coef, intercept = np.atleast_2d(self.coef_), np.atleast_1d(self.intercept_)
         _, *across = finish(np.zeros((1, len(coef)))).shape
-        add = partial(_add_scores, intercept=intercept, finish=finish)
+        add = partial(_add_contributions, intercept=intercept, finish=finish)
         rows, names = self._open_rows(X), self._column_names()
-        whole = partial(_predict_rows, coef=coef, names=names, add=add)
+        predict_block = partial(_predict_rows, coef=coef, names=names, add=add)
         if has_partitions(rows.X):
-            return self._map_partitions(whole, rows.X, dtype, *across)
+            return self._map_partitions(predict_block, rows.X, dtype, *across)
 
-        def score(parts: Sequence[da.Array]) -> list[da.Array]:
-            """Score each part of the columns, which has one chunk across."""
+        def multiply(parts: Sequence[da.Array]) -> list[da.Array]:
+            """Compute the partial raw predictions of each column block (one chunk wide each)."""
             edges = pairwise(column_edges([part.shape[1] for part in parts]))
             return [
                 map_rows(
                     partial(
-                        _score_rows,
+                        _compute_raw_predictions,
                         coef=np.ascontiguousarray(coef[:, start:stop]),
                         names=names[start:stop],
                     ),
@@ -98,105 +100,109 @@ class FittedLinearModel(Estimator):
 
         def predict(features: Any) -> Any:
             if not isinstance(features, da.Array) or features.numblocks[1] == 1:
-                return map_rows(whole, features, dtype, *across)
+                return map_rows(predict_block, features, dtype, *across)
             parts = [features.blocks[:, part] for part in range(features.numblocks[1])]
-            return _join_scores(score(parts), add, dtype, across)
+            return _join_contributions(multiply(parts), add, dtype, across)
 
         if not isinstance(rows.dataset, OwnedDataset):
             return self._apply(predict, rows)
-        # Each owner's columns are scored where they may be read, and added where the target is.
+        # Each party computes the partial raw predictions for its columns on its own workers. They
+        # are then summed on the workers of the party that holds the target.
         site, owners = self._runtime().site(rows.dataset.owners), rows.dataset.owners
-        scored = zip(owners, score(rows.dataset.parts), strict=True)
-        scores = [site.pin(owner.name, part) for owner, part in scored]
-        joined = _join_scores(scores, add, dtype, across)
-        return site.pin(rows.dataset.of_target.name, joined)
+        by_party = zip(owners, multiply(rows.dataset.parts), strict=True)
+        contributions = [site.pin(owner.name, part) for owner, part in by_party]
+        joined = _join_contributions(contributions, add, dtype, across)
+        return site.pin(rows.dataset.target_party.name, joined)
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
-        """Compute how well predictions agree with the target.
+        """Return the accuracy, R2 or D2 score of the predictions.
 
         Parameters
         ----------
         X : see `fit`
-        y : array-like, dask array or Series of shape (n,) or (n, T); left out with a dataset
-        sample_weight : array-like, dask array or Series of shape (n,), optional
+        y : array-like, dask array or Series of shape (n_samples,) or (n_samples, n_targets)
+            True targets. Omit this if X is a dataset.
+        sample_weight : array-like, dask array or Series of shape (n_samples,), optional
 
         Returns
         -------
         float
-            Accuracy of a classifier. Regressors have R2, the share of the variance that they
-            explain, averaged over several targets; those of a distribution have D2, the share of
-            the deviance.
+            Classifiers return the accuracy. Regressors return R2, the fraction of variance
+            explained, averaged over the targets. Generalised linear models return D2, the fraction
+            of deviance explained.
         """
         return self._score(*self._rows_to_score(X, y, sample_weight))
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
-            return self._explained_share(X, y, weight, lambda y, mean: (y - mean) ** 2)
+            return self._explained_deviance(X, y, weight, lambda y, mean: (y - mean) ** 2)
         return float(RegressorMixin.score(self, X, y, weight))
 
     def _rows_to_score(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
-        """Return features, target and weights of the same rows, in the same blocks.
+        """Return the features, target and sample weights, aligned and chunked identically.
 
-        Lazy features give a lazy target of the same number of dimensions as predictions. A dataset
-        brings its own target and weights.
+        If the features are lazy, the target is also lazy and has as many dimensions as the
+        predictions. A dataset provides its own target and weights.
         """
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        is_wide = self._takes_columns and np.ndim(self.coef_) == 2
+        is_wide = self._is_multi_output and np.ndim(self.coef_) == 2
         if y.ndim == 2 and y.shape[1] == 1 and not is_wide:
             y = y[:, 0]
         if self._target_kind is TargetKind.NUMBERS:
-            y = y.astype(np.float64)  # they may be objects or text
+            y = y.astype(np.float64)  # the target may have an object or string dtype
         return X, y, weight
 
     def _compute_score(self, X: Any, score: da.Array) -> float:
-        """Compute a lazy score; where the target has an owner, on that owner's workers."""
+        """Compute a lazy score, on the workers of the target's party if the data is federated."""
         if isinstance(X, OwnedDataset):
-            score = self._runtime().site(X.owners).pin(X.of_target.name, score)
+            score = self._runtime().site(X.owners).pin(X.target_party.name, score)
         return float(run([score], is_local=False)[0])
 
-    def _explained_share(
+    def _explained_deviance(
         self, X: Any, y: Any, weight: Any, deviance: Callable[[Any, Any], Any]
     ) -> float:
         """Compute 1 - (deviance of the model) / (deviance of a constant), averaged over targets.
 
-        As in scikit-learn, a target that a constant predicts exactly scores 1 if the model does
-        too, and 0 otherwise.
+        As in scikit-learn, a constant target scores 1 if the model predicts it exactly, and 0
+        otherwise.
         """
         predicted = self.predict(X)
         y = y[:, None] if y.ndim < predicted.ndim else y
-        mean = partial(mean_of_rows, weight=weight, keep=self._keep_with_owners(X))
+        mean = partial(mean_of_rows, weight=weight, keep=self._pin_to_parties(X))
         constant = mean(y) + 0.0 * predicted
-        left, whole = (mean(deviance(y, each)) for each in (predicted, constant))
-        exact = da.where(left > 0.0, 0.0, 1.0)
-        shares = da.where(whole > 0.0, 1.0 - left / da.where(whole > 0.0, whole, 1.0), exact)
-        return self._compute_score(X, shares.mean())
+        residual, null = (mean(deviance(y, each)) for each in (predicted, constant))
+        exact = da.where(residual > 0.0, 0.0, 1.0)
+        explained = da.where(null > 0.0, 1.0 - residual / da.where(null > 0.0, null, 1.0), exact)
+        return self._compute_score(X, explained.mean())
 
     def summary(self, level: float = 0.95) -> Summary:
-        """Compute standard errors, tests and confidence intervals of the coefficients.
+        """Compute standard errors, p-values and confidence intervals for the coefficients.
 
         Parameters
         ----------
         level : float
-            Level of the confidence intervals, between 0 and 1.
+            Confidence level of the intervals, between 0 and 1.
 
         Returns
         -------
         Summary
-            Prints as a table, and has its numbers as DataFrames.
+            Prints as a table, and exposes the numbers as DataFrames.
 
         Raises
         ------
         IncompatibleError
-            If the model has no standard errors: it is penalised, is not a generalised linear model,
-            has not converged, has more than 2,000 coefficients, or was loaded.
+            If standard errors are unavailable because the model is penalised, is not a generalised
+            linear model, has not converged, has more than 2,000 coefficients, or was loaded from
+            storage.
         sklearn.exceptions.NotFittedError
-            Before `fit`.
+            If called before `fit`.
 
         Notes
         -----
-        Standard errors come from the expected information at the optimum. Weights are frequencies:
-        a row of weight 2 counts as two. The sums for them cost `fit` one more pass over the data
-        for log losses, two for deviances, and none for least squares.
+        Standard errors are derived from the expected Fisher information at the optimum. Sample
+        weights are frequency weights, so a sample with weight 2 counts twice. To collect the
+        required sums, `fit` makes one extra pass over the data for the log loss, two for deviance
+        losses, and none for least squares.
         """
         check_is_fitted(self)
         name = type(self).__name__
@@ -205,70 +211,72 @@ class FittedLinearModel(Estimator):
             raise IncompatibleError(
                 f"{name}.summary() needs a converged fit of one target without a penalty, since a "
                 "penalty biases coefficients: use LinearRegression, LogisticRegression(C=inf), "
-                "PoissonRegressor(alpha=0) or others with a deviance. A model that was loaded has "
+                "PoissonRegressor(alpha=0) or another GLM. A model that was loaded has "
                 "no summary: fit it again"
             )
         columns, classes = self._column_names(), getattr(self, "classes_", None)
-        return summary_of(name, likelihood, columns, classes, level)
+        return compute_inference_summary(name, likelihood, columns, classes, level)
 
 
 def _predict_rows(
     X: Any, coef: Array, names: Sequence[str], add: Callable[[list[Array]], NDArray[Any]]
 ) -> NDArray[Any]:
-    return add([_score_rows(X, coef, names)])
+    return add([_compute_raw_predictions(X, coef, names)])
 
 
-def _score_rows(X: Any, coef: Array, names: Sequence[str]) -> Array:
-    """Score rows by all or some of their columns, whose names are for messages."""
+def _compute_raw_predictions(X: Any, coef: Array, names: Sequence[str]) -> Array:
+    """Compute ``X @ coef.T`` for all or some features; `names` is used in error messages."""
     with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports them
-        scores = np.asarray(X @ coef.T, dtype=np.float64)
-    check_finite(scores, X, names)
-    return scores
+        raw_prediction = np.asarray(X @ coef.T, dtype=np.float64)
+    check_finite(raw_prediction, X, names)
+    return raw_prediction
 
 
-def _add_scores(scores: list[Array], intercept: Array, finish: Finish) -> NDArray[Any]:
-    """Add the scores of all parts of the columns from left to right, and make predictions."""
-    total = scores[0]
+def _add_contributions(
+    contributions: list[Array], intercept: Array, finish: Finish
+) -> NDArray[Any]:
+    """Sum the partial raw predictions from left to right, add the intercept, and apply `finish`."""
+    total = contributions[0]
     with np.errstate(over="ignore"):  # `check_finite` reports it
-        for added in (*scores[1:], intercept):
+        for added in (*contributions[1:], intercept):
             total = total + added
     check_finite(total)
     return finish(total)
 
 
-def _join_scores(
-    scores: Sequence[da.Array],
+def _join_contributions(
+    contributions: Sequence[da.Array],
     add: Callable[[list[Array]], NDArray[Any]],
     dtype: Any,
     across: Sequence[int],
 ) -> da.Array:
-    """Add lazy scores of all parts of the columns; predictions have the shape (n, *across)."""
-    name = f"predicted-{tokenize([part.name for part in scores], add)}"
-    # Explicit tasks: Dask would fuse a blockwise operation with the scoring of all parts, and move
-    # their columns to one worker.
+    """Lazily combine the column blocks' raw predictions into an output of shape (n, *across)."""
+    name = f"predicted-{tokenize([part.name for part in contributions], add)}"
+    # The tasks are built explicitly because Dask would fuse a blockwise operation with the tasks
+    # for all column blocks, which would move their columns to a single worker.
     tasks: dict[Any, Any] = {
-        (name, i, *(0 for _ in across)): (add, [(part.name, i, 0) for part in scores])
-        for i in range(scores[0].numblocks[0])
+        (name, i, *(0 for _ in across)): (add, [(part.name, i, 0) for part in contributions])
+        for i in range(contributions[0].numblocks[0])
     }
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, scores))
-    return LazyRows(graph, name, (scores[0].chunks[0], *((m,) for m in across)), dtype=dtype)
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, contributions))
+    return LazyRows(graph, name, (contributions[0].chunks[0], *((m,) for m in across)), dtype=dtype)
 
 
-def plain_scores(scores: Array) -> Array:
-    """Return a single column of scores with shape (n,), several with shape (n, K)."""
-    return scores[:, 0] if scores.shape[1] == 1 else scores
+def squeeze_outputs(raw_prediction: Array) -> Array:
+    """Reshape raw predictions from (n, 1) to (n,), leaving (n, K) unchanged for K > 1."""
+    return raw_prediction[:, 0] if raw_prediction.shape[1] == 1 else raw_prediction
 
 
 def mean_of_rows(
     values: da.Array, weight: da.Array | None, keep: Callable[[da.Array], da.Array] | None = None
 ) -> da.Array:
-    """Compute the mean over rows, shape (n,) or (n, T), weighted if there are weights.
+    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
 
-    If rows have to stay with their owners, ``keep`` computes the sums of each block there.
+    For federated data, ``keep`` pins each block's sum to the party that holds the block.
     """
     if keep is not None:
         weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight
-        total, mass = (
+        total, total_weight = (
             keep(
                 rows.map_blocks(
                     np.sum,
@@ -280,7 +288,7 @@ def mean_of_rows(
             ).sum(axis=0)
             for rows in ((values.T * weight).T, weight)
         )
-        return cast(da.Array, total / mass)
+        return cast(da.Array, total / total_weight)
     if weight is None:
         return cast(da.Array, values.mean(axis=0))
     return cast(da.Array, (values.T * weight).sum(axis=-1) / weight.sum())

@@ -1,4 +1,4 @@
-"""Linear models fitted by stochastic gradient descent, also on data that keeps coming."""
+"""Linear models fitted by stochastic gradient descent, with support for incremental learning."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sklearn.utils.multiclass import _check_partial_fit_first_call
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.estimator import Estimator, Run
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import Survey, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.solver import MAX_ITER
 from dask_dml._utils.param_validation import no_effect, with_parameters
@@ -34,14 +34,16 @@ from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRu
 from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 from dask_dml.linear_model._solvers.local_sgd import DescentProgress, LocalDescent
 
-# If the targets of blocks differ by more than this (see `Survey.heterogeneity`), blocks take few
-# steps before their parameters are averaged. After many, the mean would be worse than each result.
-_HETEROGENEOUS = 0.2
+# If the blocks' target distributions differ by more than this (see `DataSummary.heterogeneity`),
+# their parameters are averaged every `_FEW_STEPS` steps. With more steps the blocks would drift
+# apart, and their average would be worse than any one of them.
+_MAX_HETEROGENEITY = 0.2
 _FEW_STEPS = 20
-# Steps are too long if the objective is this many times larger than without any coefficients.
-_MUCH_WORSE = 2.0
-# The same for rows that are held out, whose loss overfitting raises too.
-_MUCH_WORSE_HELD_OUT = 100.0
+# The learning rate is reported as too high if the objective exceeds that of an all-zero model by
+# this factor.
+_DIVERGENCE_FACTOR = 2.0
+# The factor is larger for the validation loss, because overfitting increases that loss too.
+_VALIDATION_DIVERGENCE_FACTOR = 100.0
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
     "momentum": [Interval(Real, 0, 1, closed="left")],
@@ -51,58 +53,62 @@ _OUR_CONSTRAINTS = {
 
 @with_parameters
 class _StochasticDescent(LinearEstimator):
-    """Base of the estimators that are fitted by stochastic gradient descent.
+    """Base class for the estimators fitted by stochastic gradient descent.
 
     Parameters
     ----------
     penalty : {"l2", "l1", "elasticnet"} or None
     alpha : float
-        Strength of the penalty, which the "optimal" step size depends on too.
+        Strength of the penalty. The "optimal" learning rate also depends on it.
     l1_ratio : float
-        Share of the L1 norm in the penalty "elasticnet".
+        The elastic-net mixing parameter. Only used if ``penalty="elasticnet"``.
     max_iter : int
-        Most epochs. Each goes over all rows once.
+        Maximum number of epochs (passes over the training data).
     tol : float or None
-        The fit ends when the objective was not better than the best one by `tol` in
-        `n_iter_no_change` epochs. With None it runs `max_iter` epochs.
+        Training stops when the objective has not improved on its best value by at least `tol` for
+        `n_iter_no_change` consecutive epochs. If None, it runs for `max_iter` epochs.
     shuffle : bool
-        Take the rows of each block in random order.
+        Whether to shuffle the samples within each block.
     epsilon : float
-        Width of the last three losses.
+        Threshold of the "huber", "epsilon_insensitive" and "squared_epsilon_insensitive" losses.
     random_state : int, RandomState or None
-        Seed of the order. None gives equal results too.
+        Seed for shuffling. Results are reproducible even if this is None.
     learning_rate : {"optimal", "constant", "invscaling", "adaptive", "pa1", "pa2"}
-        Step size: ``1 / (alpha * (t + t0))``, `eta0`, ``eta0 / t**power_t``, `eta0` divided by 5
-        whenever the objective stalls, or that of passive-aggressive learning.
+        The learning rate schedule. "optimal" is ``1 / (alpha * (t + t0))``, "constant" is `eta0`,
+        and "invscaling" is ``eta0 / t**power_t``. "adaptive" starts at `eta0` and divides it by 5
+        whenever the objective stops improving. "pa1" and "pa2" use passive-aggressive updates.
     eta0, power_t : float
     early_stopping : bool
-        Hold out `validation_fraction` of the rows, and watch their loss instead of the objective.
+        Whether to set aside `validation_fraction` of the samples, and stop based on the validation
+        loss instead of the objective.
     validation_fraction : float
     n_iter_no_change : int
     warm_start : bool
-        Start from the coefficients of the last fit.
+        Whether to start from the coefficients of the previous fit.
     average : bool or int
-        Return the mean of the parameters over all steps, or over those from this number on.
+        If True, the fitted parameters are averaged over all steps. If an integer, averaging starts
+        at that step.
     batch_size : int
-        Rows of a step, whose gradients are averaged.
+        Number of samples whose gradients are averaged in each step.
     momentum : float
-        Share of the last step that the next one repeats, below 1. It costs time for every
-        coefficient in every step, also on sparse rows: use larger batches there.
+        Fraction of the previous step that is added to the next one. Must be below 1. Momentum
+        updates every coefficient at every step, so use larger batches with sparse data.
     local_steps : int, optional
-        Steps that each block of rows takes before their parameters are averaged. By default a
-        whole epoch; 20 if the blocks have unlike targets, such as one class each. That takes
-        longer, so it is better to shuffle such rows.
+        Number of steps that each block takes before the blocks' parameters are averaged. The
+        default is a whole epoch, or 20 if the blocks have different target distributions, such as
+        one class per block. Frequent averaging is slower, so it is better to shuffle such data
+        first.
     checkpoint : Checkpoint, path, URL or None
-        See `LogisticRegression`. Checkpoints need the default runtime.
+        See `LogisticRegression`. Checkpoints require the default runtime.
 
     Attributes
     ----------
     n_iter_ : int
-        Epochs of the last call.
+        Number of epochs run by the last call to `fit` or `partial_fit`.
     t_ : float
         Number of steps so far, plus 1.
     gap_ : float
-        Always nan.
+        Always NaN.
     """
 
     penalty: str | None = "l2"
@@ -129,7 +135,7 @@ class _StochasticDescent(LinearEstimator):
     power_t: float
     solver: ClassVar[str] = "auto"  # type: ignore[misc]
     _fitted = ("coef", "intercept", "t")
-    _margin_loss: ClassVar[str]  # the loss for which "pa1" and "pa2" are defined
+    _margin_loss: ClassVar[str]  # the only loss that supports the "pa1" and "pa2" schedules
 
     def fit(  # type: ignore[override]
         self,
@@ -139,26 +145,27 @@ class _StochasticDescent(LinearEstimator):
         intercept_init: Any = None,
         sample_weight: Any = None,
     ) -> Self:
-        """Fit the model; see `LogisticRegression.fit` for the rows, and for exceptions.
+        """Fit the model with stochastic gradient descent.
 
         Parameters
         ----------
         X, y, sample_weight
-            Rows.
-        coef_init : array-like of shape (K, p), optional
-            First coefficients.
-        intercept_init : array-like of shape (K,), optional
-            First intercepts.
+            Training data. See `LogisticRegression.fit`, which also lists the exceptions.
+        coef_init : array-like of shape (n_outputs, n_features), optional
+            Initial coefficients.
+        intercept_init : array-like of shape (n_outputs,), optional
+            Initial intercepts.
         """
         self._check_arguments()
         if self._is_warm():
             coef_init = self.coef_ if coef_init is None else coef_init
             intercept_init = self.intercept_ if intercept_init is None else intercept_init
         reason = self._descend(open_rows(X, y, sample_weight), coef_init, intercept_init)
-        wrong = [str(finding) for finding in self.diagnose() if finding.lost_s == math.inf]
-        # Classes depend on the signs of scores only, which may be right even so.
-        if wrong and not isinstance(self, LinearClassifier):
-            warnings.warn(f"{type(self).__name__}: {wrong[0]}", ConvergenceWarning, stacklevel=2)
+        findings = [str(finding) for finding in self.diagnose() if finding.lost_s == math.inf]
+        # Classifiers do not warn about a high learning rate, because their predictions depend only
+        # on the signs of the raw predictions, which may still be correct.
+        if findings and not isinstance(self, LinearClassifier):
+            warnings.warn(f"{type(self).__name__}: {findings[0]}", ConvergenceWarning, stacklevel=2)
         elif reason == MAX_ITER and self.tol is not None:
             warnings.warn(
                 f"{type(self).__name__}(max_iter={self.max_iter}): Maximum number of iteration "
@@ -168,8 +175,8 @@ class _StochasticDescent(LinearEstimator):
             )
         return self
 
-    def _go_on(self, X: Any, y: Any, sample_weight: Any) -> Self:
-        """Run one epoch on new rows, from where the last one has ended."""
+    def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
+        """Run one epoch on new data, continuing from the current state."""
         is_new = not hasattr(self, "coef_")
         rows = (open_rows if is_new else self._open_rows)(X, y, sample_weight)
         coef, intercept = (None, None) if is_new else (self.coef_, self.intercept_)
@@ -179,21 +186,21 @@ class _StochasticDescent(LinearEstimator):
     def _descend(
         self, rows: Rows, coef: Any = None, intercept: Any = None, is_partial: bool = False
     ) -> str:
-        """Run epochs, set the fitted attributes, and return the reason for the end."""
+        """Run the epochs, set the fitted attributes, and return the reason for stopping."""
         with self._open_run(rows) as run:
             n_columns = len(run.source.feature_names)
             if is_partial and coef is not None:
                 self._check_width(n_columns)
-            surveyed = self._survey(run)
-            survey = surveyed.total
-            class_weight, encoder = self._encode(survey, is_partial)
-            theta = self._first_parameters((len(class_weight), n_columns), coef, intercept)
-            most_steps, why = self.local_steps or math.inf, ""
-            if self.local_steps is None and _is_unlike(survey):
-                most_steps = _FEW_STEPS
+            summary_result = self._summarize_data(run)
+            summary = summary_result.total
+            class_weight, encoder = self._encode(summary, is_partial)
+            theta = self._initial_parameters((len(class_weight), n_columns), coef, intercept)
+            max_steps, why = self.local_steps or math.inf, ""
+            if self.local_steps is None and _is_heterogeneous(summary):
+                max_steps = _FEW_STEPS
                 why = (
-                    f"blocks have unlike targets, so they take {_FEW_STEPS} steps at a time; "
-                    "shuffle the rows to be faster"
+                    f"blocks have different target distributions, so they take {_FEW_STEPS} steps "
+                    "at a time; shuffle the rows for a faster fit"
                 )
             spec = run.describe("stochastic gradient descent", self.loss, why)
             progress = DescentProgress(
@@ -204,45 +211,47 @@ class _StochasticDescent(LinearEstimator):
                 float(self.eta0),
             )
             descent = LocalDescent(
-                self._request(survey, class_weight, theta, is_partial),
+                self._request(summary, class_weight, theta, is_partial),
                 progress,
-                most_steps,
+                max_steps,
                 encoder,
-                survey.n_rows,
+                summary.n_rows,
                 len(run.source.row_chunks),
             )
             with blaming_workers(run.executor, n_columns, DataError):
                 if run.plan.has_server:
-                    # Late, since most fits do without a server.
-                    from dask_dml.linear_model._asynchronous.async_sgd import descend_by_server
+                    # This import is deferred because most fits do not use a parameter server.
+                    from dask_dml.linear_model._asynchronous.async_sgd import run_async_sgd
 
-                    last, progress = descend_by_server(
-                        run.plan, descent, run.executor, spec, surveyed, run.listeners
+                    last, progress = run_async_sgd(
+                        run.plan, descent, run.executor, spec, summary_result, run.callbacks
                     )
                 else:
-                    state, _ = run.train(descent, spec, surveyed)
+                    state, _ = run.train(descent, spec, summary_result)
                     last, progress = descent.finish(state), state.progress
-            self._compare_with_no_model(run, survey, last.rule, progress.objectives)
+            self._report_divergence(run, summary, last.rule, progress.objectives)
         theta = last.rule.average(last.state, last.stop)
         self.coef_, self.intercept_ = theta[:, :-1].copy(), theta[:, -1].copy()
         if encoder.classes is None:
             self.coef_ = self.coef_[0]
         else:
             self.classes_ = np.asarray(encoder.classes)
-        self._last, self.t_ = last, last.stop  # where `partial_fit` goes on
+        self._last, self.t_ = last, last.stop  # `partial_fit` continues from this state
         n_iter = len(progress.objectives)
         self.gap_, self.n_iter_, self.n_passes_ = np.nan, n_iter, 1.0 + n_iter
         return progress.reason
 
-    def _compare_with_no_model(
-        self, run: Run, survey: Survey, rule: StepRule, objectives: Array
+    def _report_divergence(
+        self, run: Run, summary: DataSummary, rule: StepRule, objectives: Array
     ) -> None:
-        """Report steps that were too long: the objective is worse than without coefficients."""
-        is_class = len(survey.classes) > 0  # classes are -1 and 1
-        size = 1.0 if is_class else math.sqrt(survey.target_moment2 / survey.weight)
-        at_zero = rule.loss_without_model(size)
-        much_worse = _MUCH_WORSE_HELD_OUT if self.early_stopping else _MUCH_WORSE
-        if objectives[-1] > much_worse * at_zero > 0.0:
+        """Report a too-high learning rate if the objective is far worse than an all-zero model."""
+        is_class = len(summary.classes) > 0  # classifiers use the targets -1 and 1
+        size = 1.0 if is_class else math.sqrt(summary.target_moment2 / summary.weight)
+        at_zero = rule.loss_at_zero(size)
+        divergence_factor = (
+            _VALIDATION_DIVERGENCE_FACTOR if self.early_stopping else _DIVERGENCE_FACTOR
+        )
+        if objectives[-1] > divergence_factor * at_zero > 0.0:
             evidence = (
                 f"the objective is {objectives[-1]:.3g}, and would be {at_zero:.3g} without "
                 "coefficients"
@@ -252,37 +261,37 @@ class _StochasticDescent(LinearEstimator):
             run.history.add_faults((event,), len(objectives) - 1)
 
     def _request(
-        self, survey: Survey, class_weight: Array, theta: Array, is_partial: bool
+        self, summary: DataSummary, class_weight: Array, theta: Array, is_partial: bool
     ) -> StepRequest:
-        """Return the request of the first epoch, before its first step."""
-        rule = self._step_rule(survey)
+        """Build the request for the first epoch, holding the initial SGD state."""
+        rule = self._step_rule(summary)
         clock = self.t_ if is_partial and hasattr(self, "t_") else 1.0
-        state = rule.first_state(theta, clock)
+        state = rule.initial_state(theta, clock)
         last: StepRequest | None = getattr(self, "_last", None) if is_partial else None
         if last is not None and last.rule.average_from == rule.average_from:
             state = last.state if last.state.shape == state.shape else state
-        held_out_share = self.validation_fraction if self.early_stopping else 0.0
-        if held_out_share * survey.n_rows > survey.n_rows - 1:
+        validation_fraction = self.validation_fraction if self.early_stopping else 0.0
+        if validation_fraction * summary.n_rows > summary.n_rows - 1:
             raise DataError(
-                f"{type(self).__name__}(validation_fraction={held_out_share}) leaves none of "
-                f"{survey.n_rows} rows to train on: hold out fewer, or give more rows"
+                f"{type(self).__name__}(validation_fraction={validation_fraction}) leaves none of "
+                f"{summary.n_rows} rows to train on: lower it, or pass more rows"
             )
         return StepRequest(
             rule=rule,
             class_weight=class_weight,
-            # Equal calls give equal bits, also without a seed.
+            # The seed defaults to 0, so that fits are deterministic even without a random_state.
             seed=int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max)),
             is_shuffled=self.shuffle,
-            held_out_share=held_out_share,
+            validation_fraction=validation_fraction,
             state=state,
             stop=clock,
         )
 
-    def _step_rule(self, survey: Survey) -> StepRule:
+    def _step_rule(self, summary: DataSummary) -> StepRule:
         ratio = {"l1": 1.0, "elasticnet": self.l1_ratio}.get(str(self.penalty)) or 0.0
         strength = 0.0 if self.penalty is None else float(self.alpha)
         loss, width = LOSSES[self.loss]
-        mean, square = survey.moment1 / survey.weight, survey.moment2 / survey.weight
+        mean, square = summary.moment1 / summary.weight, summary.moment2 / summary.weight
         variance = square - mean**2
         return StepRule(
             loss=loss,
@@ -293,19 +302,20 @@ class _StochasticDescent(LinearEstimator):
             absolute=strength * ratio,
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
-            # Longer steps would drive unlike blocks apart.
-            safe_eta=0.0 if _is_unlike(survey) else 1.0 / (1.0 + float(square.sum())),
-            # Columns whose mean is not 0 depend on the intercept, which takes curvature away.
+            # With heterogeneous blocks, a higher learning rate would make them drift apart.
+            safe_eta=0.0 if _is_heterogeneous(summary) else 1.0 / (1.0 + float(square.sum())),
+            # Features with a non-zero mean are correlated with the intercept, which reduces the
+            # curvature.
             curvature=strength + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
             power=float(self.power_t),
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
             average_from=float(self.average),
-            batch_size=min(int(self.batch_size), survey.n_rows),
+            batch_size=min(int(self.batch_size), summary.n_rows),
         )
 
-    def _first_parameters(self, shape: tuple[int, int], coef: Any, intercept: Any) -> Array:
-        """Join coefficients and intercepts, which are 0 unless given."""
+    def _initial_parameters(self, shape: tuple[int, int], coef: Any, intercept: Any) -> Array:
+        """Stack the initial coefficients and intercepts into one array; both default to 0."""
         theta = np.zeros((shape[0], shape[1] + 1))
         parts = {"coef_init": (coef, theta[:, :-1]), "intercept_init": (intercept, theta[:, -1])}
         for name, (given, part) in parts.items():
@@ -321,22 +331,22 @@ class _StochasticDescent(LinearEstimator):
 
     def _check_arguments(self, is_partial: bool = False) -> None:
         name = type(self).__name__
-        # Late, as it takes long to import.
-        theirs = getattr(import_module("sklearn.linear_model"), self._sklearn_name)
-        constraints = theirs._parameter_constraints | _OUR_CONSTRAINTS
+        # This import is deferred because it is slow.
+        sklearn_class = getattr(import_module("sklearn.linear_model"), self._sklearn_name)
+        constraints = sklearn_class._parameter_constraints | _OUR_CONSTRAINTS
         validate_parameter_constraints(constraints, self.get_params(deep=False), name)
         Estimator._check_arguments(self)
-        rate, wrong = self.learning_rate, ""
+        rate, message = self.learning_rate, ""
         if is_partial and self.early_stopping:
-            wrong = "early_stopping should be False with partial_fit, which runs one epoch"
+            message = "early_stopping should be False with partial_fit, which runs one epoch"
         elif rate == "optimal" and self.alpha == 0:
-            wrong = "alpha must be > 0 since learning_rate is 'optimal'"
+            message = "alpha must be > 0 since learning_rate is 'optimal'"
         elif rate in ("pa1", "pa2") and self.loss != self._margin_loss:
-            wrong = f"Learning rate {rate!r} only works with loss {self._margin_loss!r}"
+            message = f"Learning rate {rate!r} only works with loss {self._margin_loss!r}"
         elif self.penalty == "elasticnet" and self.l1_ratio is None:
-            wrong = "l1_ratio must be set when penalty is 'elasticnet'"
-        if wrong:
-            raise IncompatibleError(f"{name}: {wrong}")
+            message = "l1_ratio must be set when penalty is 'elasticnet'"
+        if message:
+            raise IncompatibleError(f"{name}: {message}")
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
         if not (plan.is_default or plan.has_server) or plan.journal is not None:
@@ -346,14 +356,14 @@ class _StochasticDescent(LinearEstimator):
                 "consistency, aggregation='sum' and journal=None"
             )
 
-    def _encode(self, survey: Survey, is_partial: bool) -> tuple[Array, TargetEncoder]:
+    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, TargetEncoder]:
         """Return `StepRequest.class_weight` and the encoder of the targets."""
         return np.ones((1, 2)), TargetEncoder()
 
 
-def _is_unlike(survey: Survey) -> bool:
-    """Whether some blocks have other targets than the rest, such as one class each."""
-    return survey.heterogeneity > _HETEROGENEOUS
+def _is_heterogeneous(summary: DataSummary) -> bool:
+    """Whether the blocks have different target distributions, such as one class per block."""
+    return summary.heterogeneity > _MAX_HETEROGENEITY
 
 
 def _has_probabilities(model: Any) -> bool:
@@ -364,11 +374,12 @@ def _has_probabilities(model: Any) -> bool:
 
 @with_parameters
 class SGDClassifier(_StochasticDescent, LinearClassifier):
-    """Linear classification by stochastic gradient descent, one class against the rest.
+    """Linear one-vs-rest classifier fitted by stochastic gradient descent.
 
-    Minimises the mean loss plus ``alpha`` times the penalty, as scikit-learn's `SGDClassifier`.
-    `LogisticRegression` and `LinearSVC` reach the optimum itself; this one takes a step for each
-    row, which suits data that keeps coming, and objectives that need not be exact.
+    Minimises the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDClassifier`.
+    Whereas `LogisticRegression` and `LinearSVC` solve to optimality, this estimator takes one step
+    per sample. That suits incremental learning, and problems where an approximate solution is
+    enough.
 
     Parameters
     ----------
@@ -378,9 +389,9 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
 
     Notes
     -----
-    Blocks of rows take their steps at the same time, on all workers. Data of a single block is
-    fitted as by scikit-learn, except that intercepts of sparse data learn as fast as those of dense
-    data.
+    All blocks take their steps in parallel across the workers. With a single block, the algorithm
+    is the same as in scikit-learn, except that the intercept has the same learning rate for sparse
+    data as for dense data.
 
     Examples
     --------
@@ -402,13 +413,13 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
     def partial_fit(
         self, X: Any, y: Any = None, classes: Any = None, sample_weight: Any = None
     ) -> Self:
-        """Run one epoch on new rows.
+        """Run one epoch on a new batch of samples.
 
         Parameters
         ----------
         X, y, sample_weight : see `fit`
-        classes : array-like of shape (K,), optional
-            All labels that will ever come; needed in the first call only.
+        classes : array-like of shape (n_classes,), optional
+            All the classes that can appear in any call. Required in the first call only.
 
         Returns
         -------
@@ -418,24 +429,24 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         if isinstance(self.class_weight, str):
             raise IncompatibleError(
                 "SGDClassifier: class_weight 'balanced' is not supported for partial_fit, which "
-                "does not know the rows to come: give a dict of weights, such as those of "
-                "sklearn.utils.class_weight.compute_class_weight for a sample"
+                "cannot know the class frequencies in advance: pass a dict of weights, for example "
+                "from sklearn.utils.class_weight.compute_class_weight on a subsample"
             )
         _check_partial_fit_first_call(self, classes)
-        return self._go_on(X, y, sample_weight)
+        return self._partial_fit(X, y, sample_weight)
 
-    def _encode(self, survey: Survey, is_partial: bool) -> tuple[Array, TargetEncoder]:
-        # scikit-learn balances the numbers of rows, not their weights.
-        classes, rows = survey.classes, survey.class_rows
+    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, TargetEncoder]:
+        # As in scikit-learn, "balanced" uses the class counts and ignores the sample weights.
+        classes, rows = summary.classes, summary.class_rows
         if is_partial:
             classes, rows = self.classes_, np.ones(len(self.classes_))
-            unknown = [label for label in survey.classes.tolist() if label not in classes]
+            unknown = [label for label in summary.classes.tolist() if label not in classes]
             if unknown:
                 raise DataError(
-                    f"y has the labels {unknown[:10]}, which the `classes` of the first call of "
-                    f"partial_fit did not have: {classes.tolist()[:10]}"
+                    f"y has the labels {unknown[:10]}, which are not among the `classes` passed in "
+                    f"the first call to partial_fit: {classes.tolist()[:10]}"
                 )
-        counted = replace(survey, classes=classes, class_weight=rows)
+        counted = replace(summary, classes=classes, class_weight=rows)
         _, encoder = self._encode_target(counted)
         factors = np.ones(len(classes)) if encoder.class_weight is None else encoder.class_weight
         if len(classes) == 2:
@@ -444,32 +455,36 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
 
     @available_if(_has_probabilities)
     def predict_proba(self, X: Any) -> Any:
-        """Predict the probabilities of the classes, shape (n, K), in the order of `classes_`.
+        """Predict class probabilities, shape (n_samples, n_classes), ordered as in `classes_`.
 
-        Only for the losses "log_loss" and "modified_huber".
+        This is only available for the "log_loss" and "modified_huber" losses.
         """
-        return self._map_scores(X, partial(_probabilities, self.loss), np.float64)
+        return self._map_raw_predictions(X, partial(_probabilities, self.loss), np.float64)
 
     @available_if(_has_probabilities)
     def predict_log_proba(self, X: Any) -> Any:
-        """Predict the logarithms of the probabilities, shape (n, K)."""
+        """Predict class log-probabilities, shape (n_samples, n_classes)."""
         return np.log(self.predict_proba(X))
 
 
-def _probabilities(loss: str, scores: Array) -> Array:
-    """Convert scores to probabilities as scikit-learn does: normalised over several classes."""
-    shares = expit(scores) if loss == "log_loss" else 0.5 * (np.clip(scores, -1.0, 1.0) + 1.0)
-    if shares.shape[1] == 1:
-        return np.column_stack([1.0 - shares[:, 0], shares[:, 0]])
-    shares[shares.sum(axis=1) == 0.0] = 1.0
-    return np.asarray(shares / shares.sum(axis=1, keepdims=True))
+def _probabilities(loss: str, raw_prediction: Array) -> Array:
+    """Convert raw predictions to normalised one-vs-rest probabilities, as scikit-learn does."""
+    proba = (
+        expit(raw_prediction)
+        if loss == "log_loss"
+        else 0.5 * (np.clip(raw_prediction, -1.0, 1.0) + 1.0)
+    )
+    if proba.shape[1] == 1:
+        return np.column_stack([1.0 - proba[:, 0], proba[:, 0]])
+    proba[proba.sum(axis=1) == 0.0] = 1.0
+    return np.asarray(proba / proba.sum(axis=1, keepdims=True))
 
 
 @with_parameters
 class SGDRegressor(_StochasticDescent, LinearRegressor):
     """Linear regression by stochastic gradient descent.
 
-    Minimises the mean loss plus ``alpha`` times the penalty, as scikit-learn's `SGDRegressor`.
+    Minimises the mean loss plus ``alpha`` times the penalty, like scikit-learn's `SGDRegressor`.
 
     Parameters
     ----------
@@ -495,6 +510,6 @@ class SGDRegressor(_StochasticDescent, LinearRegressor):
     power_t: float = 0.25
 
     def partial_fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Run one epoch on new rows; see `fit` for the parameters."""
+        """Run one epoch on a new batch of samples; see `fit` for the parameters."""
         self._check_arguments(is_partial=True)
-        return self._go_on(X, y, sample_weight)
+        return self._partial_fit(X, y, sample_weight)

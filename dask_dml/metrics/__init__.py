@@ -1,8 +1,8 @@
-"""scikit-learn's metrics for targets and predictions of any kind.
+"""scikit-learn's metrics, for both lazy and in-memory targets and predictions.
 
-Lazy values are computed together, and the metrics are those of all rows, not approximations. With
-``compute=False`` they are lazy. `evaluate` computes all usual metrics of a model in one pass, and
-`pairwise` has distances and kernels.
+Lazy inputs are computed together, and each metric is exact over all samples, not an approximation.
+With ``compute=False``, the result is lazy too. `evaluate` computes all the common metrics of a
+model in one pass, and `pairwise` provides distances and kernels.
 """
 
 from dask_dml._utils.lazy_import import attach

@@ -1,4 +1,4 @@
-"""Plots of a fit and of its predictions; matplotlib is imported when one is drawn."""
+"""Plots of training progress and of predictions. matplotlib is imported only when needed."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ FAULT = "#c1440e"
 JOINED = "#3a7d44"
 MUTED = "#6b7280"
 
-_MORE_IS_BETTER = {
+_HIGHER_IS_BETTER = {
     "accuracy", "average_precision", "balanced_accuracy", "f1", "precision", "r2", "recall",
     "roc_auc",
 }  # fmt: skip
 
 
 def require_matplotlib() -> None:
-    """Raise a `ModuleNotFoundError` that says what to install, if matplotlib is missing."""
+    """Raise a `ModuleNotFoundError` with installation instructions if matplotlib is missing."""
     if find_spec("matplotlib") is None:
         raise ModuleNotFoundError(
             "plots need matplotlib: pip install 'dask-dml[plots]'", name="matplotlib"
@@ -38,10 +38,10 @@ def require_matplotlib() -> None:
 def plot_history(
     history: pd.DataFrame, faults: pd.DataFrame | None = None, ax: Axes | None = None
 ) -> Axes:
-    """Plot the objective by round, and mark rounds in which workers left or joined.
+    """Plot the objective against the round, and mark the rounds in which workers left or joined.
 
-    Rounds on a sample of the rows have a line of their own, since their objective is an estimate.
-    ``history`` and ``faults`` are `history_` and `faults_` of an estimator.
+    Rounds that ran on a subsample are drawn as a separate line, because their objective is only an
+    estimate. ``history`` and ``faults`` are the `history_` and `faults_` of a fitted estimator.
 
     Examples
     --------
@@ -59,12 +59,12 @@ def plot_history(
     style: dict[str, Any] = {"color": LINE, "marker": "o", "markersize": 5, "zorder": 3}
     ax.plot(whole["round"], whole["objective"], **style)
     if "held_out" in history:
-        label = "on held-out rows"
+        label = "on the validation set"
         ax.plot(history["round"], history["held_out"], label=label, **{**style, "color": JOINED})
         ax.legend()
     if not sampled.empty:
         style |= {"linestyle": ":", "markerfacecolor": "white"}
-        label = "on a sample of the rows"
+        label = "on a subsample"
         ax.plot(sampled["round"], sampled["objective"], label=label, **style)
         ax.legend()
     ax.set(xlabel="round", ylabel="objective")
@@ -81,7 +81,7 @@ def plot_history(
         text, color = "", JOINED
         if len(lost):
             text, color = f"{_count(len(lost), 'worker')} lost\n", FAULT
-            text += f"{_count(lost['recomputed_blocks'].sum(), 'block')} made again\n"
+            text += f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed\n"
             text += f"+{lost['cost_s'].max():.2f} s\n"
         if n_joined:
             text += f"{_count(n_joined, 'worker')} joined"
@@ -89,7 +89,7 @@ def plot_history(
         is_late = number > 0.7 * history["round"].max()
         ax.annotate(
             text.strip(),
-            (number, 0.78 - 0.24 * i),  # one below the other, under the legend
+            (number, 0.78 - 0.24 * i),  # the labels are stacked below the legend
             xycoords=("data", "axes fraction"),
             xytext=(-7 if is_late else 7, 0),
             textcoords="offset points",
@@ -103,27 +103,30 @@ def plot_history(
 
 
 def roc_points(y: NDArray[Any], score: NDArray[Any], weight: Any = None) -> NDArray[np.float64]:
-    """Return false and true positive rates, shape (m, 2), given which rows are positive."""
+    """Return the false and true positive rates, shape (m, 2), for a boolean y."""
     return np.column_stack(roc_curve(y, score, sample_weight=weight)[:2])
 
 
 def calibration_points(y: NDArray[Any], probability: NDArray[Any]) -> NDArray[np.float64]:
-    """Return predicted and true shares of positive rows in ten equal parts, shape (m, 2)."""
-    came, predicted = calibration_curve(y, probability, n_bins=10, strategy="quantile")
-    return np.column_stack([predicted, came])
+    """Return the mean predicted probability and the fraction of positives in ten quantile bins.
+
+    The result has shape (m, 2).
+    """
+    observed, predicted = calibration_curve(y, probability, n_bins=10, strategy="quantile")
+    return np.column_stack([predicted, observed])
 
 
 def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
-    """Plot the ROC curve of a binary classifier, with its area in the legend.
+    """Plot the ROC curve of a binary classifier, with the AUC in the legend.
 
     Parameters
     ----------
     y_true : array-like of shape (n,)
-        Labels of two classes; the greater label is the positive class.
+        True binary labels. The greater label is the positive class.
     score : array-like of shape (n,)
         Scores of the positive class, from `decision_function` or `predict_proba`.
     ax : matplotlib Axes, optional
-        Where to draw; by default a new figure.
+        Axes to draw on. By default, a new figure is created.
 
     Returns
     -------
@@ -138,7 +141,7 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
 
     Examples
     --------
-    >>> from dask_dml.metrics._plot import plot_roc
+    >>> from dask_dml.metrics import plot_roc
     >>> plot_roc([0, 0, 1, 1], [0.1, 0.4, 0.35, 0.8]).get_title()
     'ROC curve'
     """
@@ -149,7 +152,7 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
     positive = y == classes[1]
     labels = {"xlabel": "false positive rate", "ylabel": "true positive rate"}
-    ax = _plot_shares(ax, "chance, AUC 0.5", title="ROC curve", **labels)
+    ax = _plot_unit_square(ax, "chance, AUC 0.5", title="ROC curve", **labels)
     area = roc_auc_score(positive, score)
     ax.plot(*roc_points(positive, score).T, color=LINE, linewidth=2, label=f"model, AUC {area:.4f}")
     ax.legend(loc="lower right", frameon=False)
@@ -157,16 +160,16 @@ def plot_roc(y_true: Any, score: Any, ax: Axes | None = None) -> Axes:
 
 
 def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> Axes:
-    """Plot how often the positive class came for predicted probabilities, in ten equal parts.
+    """Plot the calibration curve of a binary classifier, using ten quantile bins.
 
     Parameters
     ----------
     y_true : array-like of shape (n,)
-        Labels of two classes; the greater label is the positive class.
+        True binary labels. The greater label is the positive class.
     probability : array-like of shape (n,)
         Predicted probability of the positive class, a column of `predict_proba`.
     ax : matplotlib Axes, optional
-        Where to draw; by default a new figure.
+        Axes to draw on. By default, a new figure is created.
 
     Returns
     -------
@@ -177,7 +180,7 @@ def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> A
     ModuleNotFoundError
         If matplotlib is not installed.
     ValueError
-        If numbers are not probabilities.
+        If `probability` has values outside [0, 1].
 
     Examples
     --------
@@ -189,22 +192,22 @@ def plot_calibration(y_true: Any, probability: Any, ax: Axes | None = None) -> A
     y, probability = rows["y_true"], rows["probability"]
     classes = np.unique(y)
     points = calibration_points(y == classes[-1], probability)
-    labels = {"xlabel": "predicted probability", "ylabel": "share of the positive class"}
-    ax = _plot_shares(ax, "calibrated", title="Calibration", **labels)
+    labels = {"xlabel": "predicted probability", "ylabel": "fraction of positives"}
+    ax = _plot_unit_square(ax, "calibrated", title="Calibration", **labels)
     ax.plot(*points.T, color=LINE, marker="o", markersize=5, label="model")
     ax.legend(loc="upper left", frameon=False)
     return ax
 
 
 def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
-    """Plot the rows of each class by their prediction, as numbers and as shares of the class.
+    """Plot the confusion matrix, with counts and with percentages of each true class.
 
     Parameters
     ----------
     y_true, y_pred : array-like of shape (n,)
-        Labels, and predicted labels.
+        True and predicted labels.
     ax : matplotlib Axes, optional
-        Where to draw; by default a new figure.
+        Axes to draw on. By default, a new figure is created.
 
     Returns
     -------
@@ -219,37 +222,37 @@ def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
     --------
     >>> from dask_dml.metrics import plot_confusion
     >>> plot_confusion(["a", "b", "b"], ["a", "b", "a"]).get_ylabel()
-    'class'
+    'true label'
     """
     rows = compute_known_columns(y_true=y_true, y_pred=y_pred)
     classes = np.unique(np.concatenate([rows["y_true"], rows["y_pred"]]))
     counts = confusion_matrix(rows["y_true"], rows["y_pred"], labels=classes)
-    shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
+    fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
     ax = _axes(ax)
-    ax.imshow(shares, cmap="Blues", vmin=0.0, vmax=1.0)
-    for (i, j), share in np.ndenumerate(shares):
-        color = "white" if share > 0.5 else "black"
-        text = f"{counts[i, j]:,}\n{share:.0%}" if counts[i, j] else ""
+    ax.imshow(fractions, cmap="Blues", vmin=0.0, vmax=1.0)
+    for (i, j), fraction in np.ndenumerate(fractions):
+        color = "white" if fraction > 0.5 else "black"
+        text = f"{counts[i, j]:,}\n{fraction:.0%}" if counts[i, j] else ""
         ax.text(j, i, text, ha="center", va="center", color=color)
     ax.set_xticks(range(len(classes)), labels=map(str, classes))
     ax.set_yticks(range(len(classes)), labels=map(str, classes))
-    ax.set(title="Confusion matrix", xlabel="prediction", ylabel="class")
+    ax.set(title="Confusion matrix", xlabel="predicted label", ylabel="true label")
     return ax
 
 
 def plot_comparison(
     comparison: pd.DataFrame, metric: str | None = None, ax: Axes | None = None
 ) -> Axes:
-    """Plot a metric of several models with its standard error, and the time of their fits.
+    """Plot one metric for several models, with standard errors and fit times.
 
     Parameters
     ----------
     comparison : DataFrame
         Result of `dask_dml.compare_models`.
     metric : str, optional
-        One of its columns; by default the log loss of classifiers and the R2 of regressors.
+        Column to plot. The default is the log loss for classifiers and R2 for regressors.
     ax : matplotlib Axes, optional
-        Where to draw; by default a new figure.
+        Axes to draw on. By default, a new figure is created.
 
     Returns
     -------
@@ -266,18 +269,18 @@ def plot_comparison(
     >>> from dask_dml.metrics import plot_comparison
     >>> table = pd.DataFrame({"r2": [0.5], "r2_se": [0.01], "fit_s": [2.0]}, index=["linear"])
     >>> plot_comparison(table).get_xlabel()
-    'r2 (more is better)'
+    'r2 (higher is better)'
     """
     ax = _axes(ax)
     metric = comparison.columns[0] if metric is None else metric
-    places = np.arange(len(comparison))[::-1]
+    positions = np.arange(len(comparison))[::-1]
     style: dict[str, Any] = {"fmt": "o", "markersize": 7, "capsize": 4, "color": LINE}
-    ax.errorbar(comparison[metric], places, xerr=comparison.get(f"{metric}_se"), **style)
+    ax.errorbar(comparison[metric], positions, xerr=comparison.get(f"{metric}_se"), **style)
     fits = comparison["fit_s"].items()
-    ax.set_yticks(places, labels=[f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits])
+    ax.set_yticks(positions, labels=[f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits])
     ax.set_ylim(-0.6, len(comparison) - 0.4)
-    direction = "more" if metric in _MORE_IS_BETTER else "less"
-    ax.set(title="Held-out rows", xlabel=f"{metric.replace('_', ' ')} ({direction} is better)")
+    direction = "higher" if metric in _HIGHER_IS_BETTER else "lower"
+    ax.set(title="Cross-validation", xlabel=f"{metric.replace('_', ' ')} ({direction} is better)")
     _tidy(ax)
     return ax
 
@@ -291,8 +294,8 @@ def _axes(ax: Axes | None) -> Axes:
     return plt.subplots(layout="constrained")[1]
 
 
-def _plot_shares(ax: Axes | None, diagonal: str, **labels: str) -> Axes:
-    """Plot the diagonal of two axes from 0 to 1."""
+def _plot_unit_square(ax: Axes | None, diagonal: str, **labels: str) -> Axes:
+    """Set up square axes from 0 to 1, with a dotted diagonal that is labelled ``diagonal``."""
     ax = _axes(ax)
     ax.plot([0, 1], [0, 1], color=MUTED, linewidth=1, linestyle=":", label=diagonal)
     ax.set(xlim=(-0.01, 1.01), ylim=(-0.01, 1.01), aspect="equal", **labels)

@@ -1,4 +1,4 @@
-"""scikit-learn's metrics and scorers for rows in any container."""
+"""Adapters that let scikit-learn's metrics and scorers work with lazy data."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ from sklearn.utils.metadata_routing import get_routing_for_object
 
 from dask_dml._base.interop import to_memory
 from dask_dml._data.dask_collections import compute_columns, compute_known_columns
-from dask_dml._utils.param_validation import accepts_former
+from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 
 
-def for_all_rows(metric: Callable[..., Any]) -> Callable[..., Any]:
-    """Let a metric of scikit-learn take rows of any container, and return a lazy result."""
+def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a scikit-learn metric so that it accepts lazy inputs.
+
+    The wrapper adds a ``compute`` argument. With ``compute=False``, it returns a lazy result.
+    """
     signature = inspect.signature(metric)
 
-    @accepts_former
+    @accepts_dask_ml_arguments
     @wraps(metric)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
         given = signature.bind(*args, **kwargs)
-        if not compute:  # a worker does it
+        # The metric becomes a single task, which a worker runs later.
+        if not compute:
             is_raw = given.arguments.get("multioutput") == "raw_values"
             shape = given.arguments["y_true"].shape[1:] if is_raw else ()
             return da.from_delayed(delayed(metric)(*args, **kwargs), shape, float)
@@ -38,11 +42,11 @@ def for_all_rows(metric: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-@accepts_former
+@accepts_dask_ml_arguments
 def get_scorer(scoring: Any) -> Any:
-    """Return scikit-learn's scorer of a name, such as "accuracy", for rows of any kind.
+    """Return the scikit-learn scorer with a name such as "accuracy", extended to lazy data.
 
-    It takes a fitted estimator, X and y, and returns a number. More is better.
+    A scorer takes a fitted estimator, X and y, and returns a score. Higher is better.
 
     Examples
     --------
@@ -53,42 +57,55 @@ def get_scorer(scoring: Any) -> Any:
     1.0
     """
     scorer = sklearn.metrics.get_scorer(scoring)
-    if isinstance(scoring, str):  # a copy
-        scorer._score_func = for_all_rows(scorer._score_func)
+    # For a name, scikit-learn returns a copy of its scorer, which is safe to modify.
+    if isinstance(scoring, str):
+        scorer._score_func = accept_lazy_inputs(scorer._score_func)
     return scorer
 
 
 def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) -> Any:
-    """Return the scorer of an estimator, as `sklearn.metrics.check_scoring` does."""
+    """Return the scorer for an estimator, like `sklearn.metrics.check_scoring`.
+
+    Examples
+    --------
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.metrics import check_scoring
+    >>> X, y = [[0.0], [1.0], [2.0]], [0.0, 1.0, 2.0]
+    >>> model = Ridge(alpha=0.0).fit(X, y)
+    >>> round(float(check_scoring(model, "r2")(model, X, y)), 6)
+    1.0
+    """
     scoring = get_scorer(scoring) if isinstance(scoring, str) else scoring
     return sklearn.metrics.check_scoring(estimator, scoring, **options)
 
 
 def is_standard_scorer(scorer: Any) -> bool:
-    """Return whether a scorer is the estimator's `score`, or has only metrics that we know.
+    """Return whether a scorer calls the estimator's `score`, or uses only built-in metrics.
 
-    Such metrics depend only on the values of targets, predictions and weights, not on containers.
+    The metrics of scikit-learn and of this package depend only on the values of the targets,
+    predictions and weights, not on their container types.
     """
     if type(scorer) is _MultimetricScorer:
         return all(map(is_standard_scorer, scorer._scorers.values()))
     if type(scorer) is not _Scorer:
         return type(scorer) is _PassthroughScorer
-    # A user's decorator copies the `__module__` of a metric, but not its globals.
+    # The globals identify where a function was defined. `__module__` does not, because a user's
+    # decorator copies it from the metric that it wraps.
     functions = scorer._score_func, inspect.unwrap(scorer._score_func)
     modules = (getattr(each, "__globals__", {}).get("__name__", "") for each in functions)
     return all(name.startswith(("sklearn.", "dask_dml.")) for name in modules)
 
 
 def uses_only_predictions(scorer: Any) -> bool:
-    """Return whether a scorer passes X to the estimator alone, as those of `make_scorer` do."""
+    """Return whether a scorer uses X only to predict, like the scorers from `make_scorer`."""
     return type(scorer) is _Scorer
 
 
 def adapt_to_lazy_data(scorer: Any) -> Any:
-    """Adapt a scorer to an estimator that takes lazy data, so that the scorer's code sees none.
+    """Wrap a scorer so that the user's scoring code never receives lazy data.
 
-    A metric receives targets, predictions and metadata in memory, while the features stay lazy. A
-    function of the estimator, X and y receives X in memory too.
+    A metric receives the targets, predictions and metadata in memory, while the estimator still
+    predicts from lazy features. A callable ``scorer(estimator, X, y)`` receives X in memory too.
     """
     if type(scorer) is _PassthroughScorer:
         return scorer
@@ -113,7 +130,7 @@ def _call_in_memory(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
 
 
 class _InMemoryScorer:
-    """Calls a scorer with data in memory, and requests the same metadata."""
+    """A scorer wrapper that loads the data into memory, and forwards metadata requests."""
 
     def __init__(self, scorer: Any) -> None:
         self._scorer = scorer

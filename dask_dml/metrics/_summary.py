@@ -1,4 +1,4 @@
-"""Metrics of predictions."""
+"""The standard sets of classification and regression metrics, computed from in-memory arrays."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ def classification_metrics(
     y: NDArray[Any],
     scores: Array,
     sample_weight: Array | None = None,
-    answers: NDArray[Any] | None = None,
+    predicted_labels: NDArray[Any] | None = None,
 ) -> dict[str, float]:
-    """Compute the metrics of a classifier with sorted ``classes``, by name.
+    """Compute the metrics of a classifier whose sorted labels are ``classes``.
 
-    Scores have shape (n,) for two classes, else (n, K). The metrics are n_rows, log_loss, brier,
-    accuracy, balanced_accuracy, precision, recall and f1, and with two classes roc_auc and
-    average_precision. With more classes, precision, recall and f1 are means over the classes. Areas
-    are nan where all rows have one class. See `find_answers` for ``answers``.
+    ``scores`` has shape (n,) for binary classification and (n, K) for multiclass. The result has
+    the keys n_rows, log_loss, brier, accuracy, balanced_accuracy, precision, recall and f1, plus
+    roc_auc and average_precision in the binary case. Those two are NaN if y contains only one
+    class. For multiclass, precision, recall and f1 are macro averages. See `compute_class_indices`
+    for ``predicted_labels``.
     """
-    n_rows, predicted = len(y), find_answers(classes, scores, answers)
+    n_rows, predicted = len(y), compute_class_indices(classes, scores, predicted_labels)
     if sample_weight is not None:
         counted = sample_weight > 0.0
         y, scores, sample_weight = y[counted], scores[counted], sample_weight[counted]
@@ -47,26 +48,33 @@ def classification_metrics(
         errors = softmax(scores, axis=1)
         errors[rows, codes] -= 1.0
         squares = (errors**2).sum(axis=1)
-    hits, came, answered = count_answers(codes, predicted, sample_weight, len(classes))
-    precision, recall = divide(hits, answered), divide(hits, came)
-    f1, has_rows = divide(2.0 * hits, came + answered), came + answered > 0.0
-    chosen = np.array([False, True]) if is_binary else has_rows
+    true_positives, support, n_predicted = count_by_class(
+        codes, predicted, sample_weight, len(classes)
+    )
+    precision, recall = divide(true_positives, n_predicted), divide(true_positives, support)
+    f1, is_present = (
+        divide(2.0 * true_positives, support + n_predicted),
+        support + n_predicted > 0.0,
+    )
+    chosen = np.array([False, True]) if is_binary else is_present
     values = {
         "log_loss": np.average(losses, weights=sample_weight),
         "brier": np.average(squares, weights=sample_weight),
-        "accuracy": hits.sum() / came.sum(),
-        "balanced_accuracy": recall[came > 0.0].mean(),
+        "accuracy": true_positives.sum() / support.sum(),
+        "balanced_accuracy": recall[support > 0.0].mean(),
         "precision": precision[chosen].mean(),
         "recall": recall[chosen].mean(),
         "f1": f1[chosen].mean(),
     }
     if is_binary:
-        values["roc_auc"], values["average_precision"] = _find_areas(codes, scores, sample_weight)
+        values["roc_auc"], values["average_precision"] = _compute_areas(
+            codes, scores, sample_weight
+        )
     return {"n_rows": n_rows} | {name: float(value) for name, value in values.items()}
 
 
-def _find_areas(codes: NDArray[np.intp], scores: Array, weight: Array | None) -> tuple[Any, Any]:
-    """Return the ROC AUC and the average precision, for which rows are sorted only once."""
+def _compute_areas(codes: NDArray[np.intp], scores: Array, weight: Array | None) -> tuple[Any, Any]:
+    """Return the ROC AUC and the average precision, sorting the scores only once for both."""
     if codes.min() == codes.max():
         return np.nan, np.nan
     _, false, _, true, _ = metrics.confusion_matrix_at_thresholds(
@@ -77,59 +85,70 @@ def _find_areas(codes: NDArray[np.intp], scores: Array, weight: Array | None) ->
     return auc, np.diff(recall) @ (true / (true + false))
 
 
-def find_answers(
-    classes: NDArray[Any], scores: Array, answers: NDArray[Any] | None = None
+def compute_class_indices(
+    classes: NDArray[Any], scores: Array, predicted_labels: NDArray[Any] | None = None
 ) -> NDArray[np.intp]:
-    """Return the number of each row's predicted class: by ``answers``, or by the highest score."""
-    if answers is not None:
-        return np.searchsorted(classes, np.ravel(answers))
+    """Return the index in ``classes`` of each sample's predicted class.
+
+    The prediction is taken from ``predicted_labels`` if given, and from the highest score if not.
+    """
+    if predicted_labels is not None:
+        return np.searchsorted(classes, np.ravel(predicted_labels))
     return (scores > 0.0).astype(np.intp) if scores.ndim == 1 else scores.argmax(axis=1)
 
 
 def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return which labels are among the classes of a model."""
+    """Return a mask of the labels in y that are among the model's classes."""
     if y.dtype.kind in "biuf" and classes.dtype.kind in "biuf":
         return np.isin(y, classes)
-    return np.asarray(pd.Index(y, dtype=object).isin(classes.tolist()))  # NumPy is slow for objects
+    # pandas is used here because `np.isin` is slow for object arrays.
+    return np.asarray(pd.Index(y, dtype=object).isin(classes.tolist()))
 
 
 def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
-    """Make the error for labels that are not among the classes of a model."""
+    """Create the error for labels that are not among the model's classes."""
     more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
     return DataError(
-        f"y holds {sorted(set(labels.tolist()))[:5]}, which the model does not know: it was fitted "
-        f"on the classes {classes[:10].tolist()}{more}. Leave out the rows of other classes, or "
-        "fit the model on rows of all classes"
+        f"y contains {sorted(set(labels.tolist()))[:5]}, which the model does not know: it was "
+        f"fitted on the classes {classes[:10].tolist()}{more}. Drop the samples of other classes, "
+        "or fit the model on samples of all classes"
     )
 
 
-def count_answers(
+def count_by_class(
     codes: NDArray[np.intp], predicted: NDArray[np.intp], weight: Array | None, n_classes: int
 ) -> tuple[Array, Array, Array]:
-    """Return the right answers, the rows and the answers of each class, each of shape (K,)."""
-    is_right = codes == predicted
-    of_right = None if weight is None else weight[is_right]
-    given = ((codes[is_right], of_right), (codes, weight), (predicted, weight))
-    hits, came, answered = (np.bincount(each, w, n_classes).astype(np.float64) for each, w in given)
-    return hits, came, answered
+    """Count the true positives, the true samples and the predictions of each class.
+
+    The counts are weighted, and each has shape (K,).
+    """
+    is_correct = codes == predicted
+    correct_weight = None if weight is None else weight[is_correct]
+    given = ((codes[is_correct], correct_weight), (codes, weight), (predicted, weight))
+    true_positives, support, n_predicted = (
+        np.bincount(each, w, n_classes).astype(np.float64) for each, w in given
+    )
+    return true_positives, support, n_predicted
 
 
-def divide(part: Array, whole: Array) -> Array:
-    """Divide counts; a share of nothing is 0."""
-    return np.divide(part, whole, out=np.zeros(len(whole)), where=whole > 0.0)
+def divide(numerator: Array, denominator: Array) -> Array:
+    """Divide counts elementwise, returning 0 where the denominator is 0."""
+    return np.divide(
+        numerator, denominator, out=np.zeros(len(denominator)), where=denominator > 0.0
+    )
 
 
 def regression_metrics(
     y: NDArray[Any], predicted: Array, sample_weight: Array | None = None
 ) -> dict[str, float]:
-    """Compute the metrics of a regressor, by name.
+    """Compute the metrics of a regressor.
 
-    These are n_rows, r2, rmse, mae and mape (mean absolute percentage error), and the mean Poisson
-    and gamma deviances. R2 is nan where y is constant, and a deviance where a target or a
-    prediction is out of its range.
+    The result has n_rows, r2, rmse, mae, mape (mean absolute percentage error), and the mean
+    Poisson and gamma deviances. R2 is NaN if y is constant, and a deviance is NaN if any target or
+    prediction is outside its domain.
     """
     is_positive = np.all(predicted > 0.0)
-    found = {
+    definitions = {
         "r2": (metrics.r2_score, np.ptp(y) > 0.0),
         "rmse": (metrics.root_mean_squared_error, True),
         "mae": (metrics.mean_absolute_error, True),
@@ -139,5 +158,5 @@ def regression_metrics(
     }
     return {"n_rows": len(y)} | {
         name: float(metric(y, predicted, sample_weight=sample_weight)) if is_defined else np.nan
-        for name, (metric, is_defined) in found.items()
+        for name, (metric, is_defined) in definitions.items()
     }

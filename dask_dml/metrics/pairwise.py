@@ -1,6 +1,6 @@
-"""scikit-learn's distances and kernels between rows, and the silhouette of clusters.
+"""scikit-learn's pairwise distances and kernels, and the silhouette score, for lazy data.
 
-Results for lazy rows are lazy, and computed for each pair of blocks.
+Lazy inputs give a lazy result, which is computed separately for each pair of blocks.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from sklearn.utils import check_random_state
 from dask_dml._data.compute import run
 from dask_dml._data.dask_collections import (
     align_row_chunks,
-    find_chunk_sizes,
     lazy_arrays,
     map_rows,
+    with_known_chunks,
 )
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
@@ -42,14 +42,16 @@ __all__ = [
 ]
 
 _SAMPLE_ROWS = 10_000
-# These distances depend on variances of all rows, which a block does not know.
-_OF_ALL_ROWS = {"seuclidean": "V", "mahalanobis": "VI"}
-# Arguments of scikit-learn that only save time; blocks compute them.
-_KNOWN_NORMS = ("X_norm_squared", "Y_norm_squared")
+# These metrics need the (co)variances of the whole dataset, which cannot be computed from one
+# block. Each is mapped to the argument that supplies them.
+_VARIANCE_ARGUMENTS = {"seuclidean": "V", "mahalanobis": "VI"}
+# These scikit-learn arguments only save time. They are dropped for lazy data, and each block
+# computes its own norms.
+_PRECOMPUTED_NORMS = ("X_norm_squared", "Y_norm_squared")
 
 
 def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Let a function of pairs of rows take lazy ones."""
+    """Wrap a pairwise function of scikit-learn so that it accepts lazy X and Y."""
     signature = inspect.signature(function)
 
     @wraps(function)
@@ -59,14 +61,14 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         if not any(rows.is_lazy for rows in pair):
             return function(*args, **kwargs)
         options |= options.pop("kwds", {})
-        needed = _OF_ALL_ROWS.get(options.get("metric", ""))
+        needed = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
         if needed and needed not in options:
             raise IncompatibleError(
-                f"{function.__name__}(metric={options['metric']!r}) depends on variances of all "
-                f"rows, and these are lazy: give {needed}=..."
+                f"{function.__name__}(metric={options['metric']!r}) needs the variances of the "
+                f"whole dataset, but the data is lazy: pass {needed}=..."
             )
         X, Y = (None if rows.X is None else _as_lazy(rows.features()) for rows in pair)
-        options = {name: value for name, value in options.items() if name not in _KNOWN_NORMS}
+        options = {name: value for name, value in options.items() if name not in _PRECOMPUTED_NORMS}
         compare, Y = partial(_compare_blocks, function, options), X if Y is None else Y
         meta = np.empty((0, 0))
         return da.blockwise(compare, "ij", X, "ik", Y, "jk", concatenate=False, meta=meta)
@@ -82,9 +84,9 @@ def _as_lazy(rows: Any) -> Any:
 
 def _compare_blocks(function: Callable[..., Any], options: Any, X: Any, Y: Any) -> NDArray[Any]:
     (X,), (Y,) = X, Y
-    if not (X.shape[0] and Y.shape[0]):  # scikit-learn refuses blocks without rows
+    if not (X.shape[0] and Y.shape[0]):  # scikit-learn rejects empty arrays
         return np.empty((X.shape[0], Y.shape[0]))
-    # Without Y, scikit-learn knows that the distances on the diagonal are 0.
+    # Passing Y=None lets scikit-learn set the distances on the diagonal to exactly 0.
     return np.asarray(function(X, None if X is Y else Y, **options))
 
 
@@ -102,27 +104,28 @@ pairwise_kernels = _by_blocks(pairwise.pairwise_kernels)
 
 
 def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, Any]:
-    """Find the nearest of some points for each row.
+    """Find the nearest point in Y for each sample in X.
 
     Parameters
     ----------
     X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-        Rows of shape (n, p).
+        Samples, of shape (n, p).
     Y : array-like of shape (m, p)
-        Points, which are kept in memory.
+        Points to search. They are loaded into memory.
     options
-        See `sklearn.metrics.pairwise_distances_argmin_min`. Lazy rows need ``axis=1``, the default.
+        See `sklearn.metrics.pairwise_distances_argmin_min`. Lazy X needs ``axis=1``, the default.
 
     Returns
     -------
     argmin, distances : arrays of shape (n,)
-        Number of the nearest point, and its distance; lazy for lazy rows.
+        Index of the nearest point, and the distance to it. Both are lazy if X is lazy.
 
     Examples
     --------
     >>> from dask_dml.metrics import pairwise_distances_argmin_min
-    >>> pairwise_distances_argmin_min([[1.0], [9.0]], [[0.0], [10.0]])
-    (array([0, 1]), array([1., 1.]))
+    >>> argmin, distances = pairwise_distances_argmin_min([[1.0], [9.0]], [[0.0], [10.0]])
+    >>> argmin.tolist(), distances.tolist()
+    ([0, 1], [1.0, 1.0])
     """
     rows, points = open_rows(X), open_rows(Y, argument="Y").features()
     points = run([points], is_local=False)[0] if isinstance(points, da.Array) else points
@@ -130,12 +133,12 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
         return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
     if options.get("axis", 1) != 1:
         raise IncompatibleError(
-            "pairwise_distances_argmin_min(axis=0) needs rows in memory, and these are lazy: "
-            "exchange X and Y if the other one is small"
+            "pairwise_distances_argmin_min(axis=0) needs in-memory data, but X is lazy: "
+            "swap X and Y if X is the small one"
         )
     find = partial(_find_nearest, points=points, options=options)
-    found = map_rows(find, rows.features().rechunk({1: -1}), np.float64, 2)
-    return found[:, 0].astype(np.int64), found[:, 1]
+    nearest = map_rows(find, rows.features().rechunk({1: -1}), np.float64, 2)
+    return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 
 def _find_nearest(X: Any, points: Any, options: Any) -> NDArray[np.float64]:
@@ -147,17 +150,19 @@ def _find_nearest(X: Any, points: Any, options: Any) -> NDArray[np.float64]:
 def silhouette_score(
     X: Any, labels: Any, *, sample_size: int | None = None, random_state: Any = None, **options: Any
 ) -> float:
-    """Compute how well clusters are separated, between -1 and 1; for lazy rows from a sample.
+    """Compute the mean silhouette coefficient, estimated from a random sample for lazy data.
+
+    The score measures how well the clusters are separated, from -1 (worst) to 1 (best).
 
     Parameters
     ----------
     X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-        Rows of shape (n, p).
+        Samples, of shape (n, p).
     labels : array-like, dask array or Series of shape (n,)
-        Cluster of each row.
+        Cluster label of each sample.
     sample_size : int or None
-        Rows to draw at random. None is 10,000 for lazy rows, and otherwise all: time and memory
-        grow with the square of this number.
+        Number of samples to draw at random. None means 10,000 for lazy data, and all samples
+        otherwise. Time and memory grow quadratically with this number.
     random_state : int, RandomState or None
     options
         See `sklearn.metrics.silhouette_score`.
@@ -176,13 +181,13 @@ def silhouette_score(
     rows = open_rows(X)
     if rows.is_lazy:
         given = lazy_arrays(labels=open_rows(labels, argument="labels").X)
-        lazy = find_chunk_sizes(*align_row_chunks(X=rows.features(), **given).values())
+        lazy = with_known_chunks(*align_row_chunks(X=rows.features(), **given).values())
         lengths = lazy[0].chunks[0]
         seed = int(check_random_state(random_state).randint(2**31 - 1))
         drawn = draw_sample(lengths, sample_size or _SAMPLE_ROWS, seed)
         starts = np.cumsum((0, *lengths[:-1]))
-        numbers = np.concatenate([a + b for a, b in zip(drawn, starts, strict=True)])
-        X, labels = run([array[numbers] for array in lazy], is_local=False)
+        indices = np.concatenate([a + b for a, b in zip(drawn, starts, strict=True)])
+        X, labels = run([array[indices] for array in lazy], is_local=False)
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
     return float(sklearn.metrics.silhouette_score(X, labels, **options))

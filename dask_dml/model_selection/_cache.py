@@ -1,4 +1,4 @@
-"""Lazy rows that are read once for all fits, and results that outlive this process."""
+"""Caches for searches: lazy data that is read once for all fits, and checkpointed fit results."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import current_workers, run, using_cluster
 from dask_dml._data.dask_collections import (
-    find_chunk_sizes,
+    freeze_frames,
     is_dask_frame,
     join_chunks,
-    settle_frames,
     unchanged,
     unwrap_array,
     warn_of_order,
+    with_known_chunks,
 )
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._data.zarr.locations import Place, find_place
+from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._distributed.client import worker_folder
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._utils.version import __version__
@@ -43,99 +43,110 @@ from dask_dml.errors import CorruptChunkError, StoreFormatError
 
 logger = logging.getLogger(__name__)
 
-# Share of the memory that kept rows may fill. Fits need as much again for transformed rows.
-_KEPT_SHARE = 0.25
+# Fraction of the memory that cached data may fill. The fits need as much again for the transformed
+# data.
+_CACHE_FRACTION = 0.25
 _FEW_PARTS = 4
 _KIND = {"kind": "result", "version": __version__}
 
 
 @contextmanager
-def keep_rows(X: Any, *beside: Any) -> Iterator[list[Any]]:
-    """Read lazy rows, and what belongs to them, once; yield them in the same containers.
+def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
+    """Read lazy X and the arrays aligned with it once, and yield cached versions of the same types.
 
-    The workers of the current cluster keep them, or else this process: in memory if they fit, and
-    otherwise in temporary files.
+    The data is cached on the workers of the current cluster, or in this process if there is none.
+    It is held in memory if it fits, and in temporary files otherwise.
     """
     rows = open_rows(X)
     rows.refuse_pinned("splitting into folds")
     dataset = rows.dataset
     with ExitStack() as files:
         if dataset is None:
-            yield _keep([X, *beside], files)
-        elif hasattr(dataset, "owners"):  # rows stay with their owners
-            yield [dataset, *beside]
+            yield _cache_collections([X, *aligned], files)
+        # Federated data must stay with its parties, so it is not cached.
+        elif hasattr(dataset, "owners"):
+            yield [dataset, *aligned]
         else:
             names = [n for n in ("X", "y", "sample_weight") if getattr(dataset, n) is not None]
-            kept = _keep([*(getattr(dataset, name) for name in names), *beside], files)
+            cached = _cache_collections(
+                [*(getattr(dataset, name) for name in names), *aligned], files
+            )
             dataset = copy(dataset)
-            vars(dataset).update(zip(names, kept, strict=False))
-            yield [dataset, *kept[len(names) :]]
+            vars(dataset).update(zip(names, cached, strict=False))
+            yield [dataset, *cached[len(names) :]]
 
 
-def _keep(given: list[Any], files: ExitStack) -> list[Any]:
-    warn_of_order(*given)
-    opened = [settle_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in given]
+def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
+    warn_of_order(*inputs)
+    opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
-    # Without optimisation, what the graphs share is computed once.
-    grids = [_split(opened[n]) for n in lazy]
+    # The graphs are left unoptimised, so that the tasks they have in common run only once.
+    grids = [_to_parts(opened[n]) for n in lazy]
     parts = [part for grid in grids for part in grid.ravel()]
     with using_cluster() as client:
         graph = merge_graphs([tuple(parts)])
-        room_bytes = _KEPT_SHARE * sum(worker.memory_bytes for worker in current_workers())
+        budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
         sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
-        is_bound = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
-        if is_bound or sum(map(max, run(sizes, is_local=False))) <= room_bytes:
-            kept = iter(dask.persist(*parts))
+        must_persist = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
+        if must_persist or sum(map(max, run(sizes, is_local=False))) <= budget_bytes:
+            cached_parts = iter(dask.persist(*parts))
         else:
-            kept = iter(_write_parts(parts, graph, files.enter_context(_temporary_prefix(client))))
-    found = list(given)
+            cached_parts = iter(
+                _write_parts(parts, graph, files.enter_context(_temporary_prefix(client)))
+            )
+    cached = list(inputs)
     for n, grid in zip(lazy, grids, strict=True):
-        for place in np.ndindex(grid.shape):
-            grid[place] = next(kept)
-        found[n] = _collect(opened[n], grid)
-    return found
+        for index in np.ndindex(grid.shape):
+            grid[index] = next(cached_parts)
+        cached[n] = _assemble(opened[n], grid)
+    return cached
 
 
-def _split(values: Any) -> NDArray[Any]:
+def _to_parts(values: Any) -> NDArray[Any]:
     return np.array(values.to_delayed(optimize_graph=False))
 
 
 def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> bool:
-    """Whether a part needs many tasks of the others, so that no worker can compute it alone."""
+    """Return whether a part depends on a large fraction of the graph, as it does after a shuffle.
+
+    A single worker could not recompute such a part on its own.
+    """
     parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
-    most = len(graph) / _FEW_PARTS
-    return any(len(GraphLoader(graph, (part.key,)).culled().graph) > most for part in parts)
+    max_tasks = len(graph) / _FEW_PARTS
+    return any(len(GraphLoader(graph, (part.key,)).culled().graph) > max_tasks for part in parts)
 
 
 def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
-    """Return the size of an array in bytes, or tasks that estimate it from single parts."""
+    """Return the size of a collection in bytes, or tasks that each estimate it from one part."""
     is_dense = type(values._meta) is np.ndarray and values.dtype != object
     if is_dense and not np.isnan(values.nbytes):
         return [values.nbytes]
-    numbers = sorted({0, parts.size // 2, parts.size - 1})  # some may be empty
-    return [delayed(_measure_nbytes)(parts.flat[number], parts.size) for number in numbers]
+    # Several parts are measured because some of them may be empty.
+    indices = sorted({0, parts.size // 2, parts.size - 1})
+    return [delayed(_measure_nbytes)(parts.flat[index], parts.size) for index in indices]
 
 
 def _measure_nbytes(part: Any, n_parts: int) -> int:
     return n_parts * int(sizeof(part))
 
 
-def _collect(like: Any, parts: NDArray[Any]) -> Any:
-    """Make an array or a frame of parts that are kept."""
+def _assemble(like: Any, parts: NDArray[Any]) -> Any:
+    """Assemble cached parts into a dask array or DataFrame with the structure of ``like``."""
     if is_dask_frame(like):
         import dask.dataframe as dd
 
         loaded = [delayed(unchanged)(part) for part in parts]
         return dd.from_delayed(loaded, like._meta, like.divisions, verify_meta=False)
-    kept = join_chunks(parts.ravel().tolist(), unchanged, like.chunks, like._meta)
-    return find_chunk_sizes(kept)[0]
+    array = join_chunks(parts.ravel().tolist(), unchanged, like.chunks, like._meta)
+    return with_known_chunks(array)[0]
 
 
 @contextmanager
 def _temporary_prefix(client: Any) -> Iterator[Path]:
-    """Yield a prefix for the paths of temporary files, which are removed afterwards.
+    """Yield a path prefix for temporary files, and remove those files on exit.
 
-    On a cluster they are in each worker's own folder, which Dask removes if the worker dies.
+    On a cluster, the files live in each worker's local directory, which Dask removes if the worker
+    dies.
     """
     if client is None:
         with TemporaryDirectory(prefix="dask-dml-") as folder:
@@ -150,7 +161,8 @@ def _temporary_prefix(client: Any) -> Iterator[Path]:
     try:
         yield Path(name)
     finally:
-        # Started without waiting for its end, since a worker may hang.
+        # The cleanup runs in the background, because a hung worker would otherwise block the
+        # client.
         client.loop.add_callback(client.run, remove, on_error="ignore")
 
 
@@ -166,17 +178,20 @@ def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path)
 
 
 class _PartFile:
-    """A part of the rows in a temporary file. Machines without the file compute the part again."""
+    """One chunk or partition, cached in a temporary file.
+
+    A machine that does not have the file recomputes the part.
+    """
 
     def __init__(self, name: Path, compute: GraphLoader) -> None:
         self.name, self._compute = name, compute
 
     def __reduce__(self) -> Any:
-        # Workers get only the tasks that this part needs.
+        # The graph is culled so that workers receive only the tasks that this part needs.
         return _PartFile, (self.name, self._compute.culled())
 
     def read(self) -> Any:
-        """Return the part; the workers of one machine read each other's files."""
+        """Load the part from the file of any worker on this machine, or else recompute it."""
         own = worker_folder() / self.name
         others = () if own == self.name else own.parent.parent.glob(f"*/{self.name}")
         for path in chain([own], others):
@@ -189,59 +204,66 @@ class _PartFile:
 
 def _write(name: Path, part: Any) -> None:
     path = worker_folder() / name
-    if not (path.is_absolute() and path.parent.is_dir()):  # on a client, or after the search
+    # There is no directory to write to on the client, or after the search has ended.
+    if not (path.is_absolute() and path.parent.is_dir()):
         return
-    draft = Path(f"{path}-{uuid4().hex}")
+    temporary = Path(f"{path}-{uuid4().hex}")
     try:
-        with draft.open("wb") as file:
+        with temporary.open("wb") as file:
             pickle.dump(part, file, protocol=5)
-        draft.replace(path)
-    except OSError as error:  # such as a full disk
-        draft.unlink(missing_ok=True)
-        logger.warning("some rows are read again for each fit, as they cannot be kept: %s", error)
+        temporary.replace(path)
+    except OSError as error:  # for example, the disk is full
+        temporary.unlink(missing_ok=True)
+        logger.warning("some data cannot be cached, and will be read again for each fit: %s", error)
 
 
 def _read(path: Path) -> Any:
     with path.open("rb") as file:
-        return pickle.load(file)  # noqa: S301 (a private file of this search)
+        return pickle.load(file)  # noqa: S301 (this search wrote the file itself)
 
 
-class Results:
-    """Results of fits to some rows, at the place of a `Checkpoint`."""
+class ResultStore:
+    """The results of finished fits on the given data, stored at the location of a `Checkpoint`."""
 
-    def __init__(self, checkpoint: Checkpoint | str | Path, *rows: Any) -> None:
-        place = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
-        self._place = find_place(place.store, place.storage_options)
-        dataset = open_rows(rows[0]).dataset
-        if hasattr(dataset, "owners"):  # who may not want their rows to be read here
-            rows = dataset.url, dataset.feature_names, *rows[1:]
+    def __init__(self, checkpoint: Checkpoint | str | Path, *data: Any) -> None:
+        settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+        self._location = resolve_location(settings.store, settings.storage_options)
+        dataset = open_rows(data[0]).dataset
+        # The parties may not allow this process to read their data, so the dataset is identified by
+        # its URL and feature names rather than by a hash of its contents.
+        if hasattr(dataset, "owners"):
+            data = dataset.url, dataset.feature_names, *data[1:]
         elif dataset is not None:
-            rows = dataset.X, dataset.y, dataset.sample_weight, *rows[1:]
-        parts = [p for v in rows for p in (_split(v).ravel() if is_dask_collection(v) else [v])]
-        self._rows = run([delayed(tokenize, pure=False)(part) for part in parts], is_local=False)
+            data = dataset.X, dataset.y, dataset.sample_weight, *data[1:]
+        parts = [p for v in data for p in (_to_parts(v).ravel() if is_dask_collection(v) else [v])]
+        self._data_tokens = run(
+            [delayed(tokenize, pure=False)(part) for part in parts], is_local=False
+        )
 
-    def _find(self, fit: Sequence[Any]) -> Place:
-        """Return the place of a fit's result, which is the same in every process."""
-        return self._place.at(f"fit-{tokenize(self._rows, _checkpoint_key(fit))}")
+    def _get_location(self, fit: Sequence[Any]) -> StoreLocation:
+        """Return the location of a fit's result, which is the same in every process."""
+        return self._location.at(f"fit-{tokenize(self._data_tokens, _checkpoint_key(fit))}")
 
     def read(self, fit: Sequence[Any]) -> Any:
-        """Return the result of a fit, given all that it depends on; None if there is none."""
+        """Return the stored result of a fit, or None. ``fit`` lists all that determines it."""
         try:
-            arrays, attributes = load_arrays(self._find(fit))
+            arrays, attributes = load_arrays(self._get_location(fit))
         except (StoreFormatError, CorruptChunkError):
             return None
         return json.loads(arrays["record"].tobytes()) if attributes == _KIND else None
 
     def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
-        """Keep the result of a fit."""
+        """Store the result of a fit."""
         text = json.dumps(result, default=np.generic.item).encode()
-        save_arrays(self._find(fit), {"record": np.frombuffer(text, np.uint8)}, _KIND, True)
+        save_arrays(self._get_location(fit), {"record": np.frombuffer(text, np.uint8)}, _KIND, True)
 
 
 def _checkpoint_key(value: Any) -> Any:
-    """Replace classes and unfitted estimators by their names, and scorers by their attributes.
+    """Prepare a value for hashing, so that its hash is the same in every process.
 
-    A fit lists the parameters of its estimators itself. Dask tells functions apart by their code.
+    Classes and unfitted estimators are replaced by their class names, and scorers by their
+    attributes. No parameters are lost, because the description of a fit lists them separately.
+    Functions are left alone, since Dask hashes them by their code.
     """
     if isinstance(value, dict):
         return {name: _checkpoint_key(each) for name, each in value.items()}

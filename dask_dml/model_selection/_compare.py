@@ -1,4 +1,4 @@
-"""Several models, fitted and measured on the same rows."""
+"""Comparison of several models by cross-validation on the same folds."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
 from dask_dml.metrics._summary import is_known_class
-from dask_dml.model_selection._cache import keep_rows
+from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._joblib_backend import as_indices
 from dask_dml.wrappers import ParallelPostFit
 
@@ -30,37 +30,38 @@ from dask_dml.wrappers import ParallelPostFit
 def compare_models(
     models: Mapping[str, Any], X: Any, y: Any = None, *, cv: Any = 5, groups: Any = None
 ) -> pd.DataFrame:
-    """Compare models by cross-validation: how good they are on held-out rows, and how fast.
+    """Compare the validation metrics and fit times of several models by cross-validation.
 
-    All models are fitted to the same folds. Lazy rows are read once.
+    All models are fitted on the same folds. Lazy data is read only once.
 
     Parameters
     ----------
     models : dict of str to estimator
-        Classifiers or regressors by name: estimators and pipelines of this package, of
-        scikit-learn and of others like these. They stay as they are; copies are fitted. Models of
-        other packages learn in this process, to which lazy rows are brought.
+        Classifiers or regressors, keyed by name. They can be estimators or pipelines from this
+        package, from scikit-learn or from any compatible library. They are cloned before fitting,
+        so the originals are not modified. Models from other libraries are fitted in this process,
+        and lazy data is loaded into memory for them.
     X : array-like, dask array, DataFrame, dask DataFrame, Dataset, path or URL
-        Rows of shape (n, p).
+        Input data of shape (n, p).
     y : array-like of shape (n,) or str, optional
-        Their target, or its column in X; left out with a dataset, which brings its own.
+        The target, or the name of its column in X. Omit it for a dataset, which has its own target.
     cv : int, splitter or iterable of (train, test)
-        Number of folds, or a splitter of `dask_dml.model_selection`, such as ``TimeSeriesSplit()``
-        if the models are to predict what comes later. Folds of a number are neighbouring rows, with
-        equal shares of the classes, as in scikit-learn.
+        Number of folds, or a splitter from `dask_dml.model_selection`, such as
+        ``TimeSeriesSplit()`` if the models will predict the future. As in scikit-learn, an integer
+        gives unshuffled folds, which are stratified for classifiers.
     groups : array-like of shape (n,) or str, optional
         Group labels, such as patient ids, or the name of their column in X; see ``GroupKFold``.
-        If `cv` is a number, the folds keep the rows of each group together.
+        If `cv` is an integer, all samples of a group are put in the same fold.
 
     Returns
     -------
     DataFrame
-        A row for each model, with the metrics of `dask_dml.metrics.evaluate` and their standard
-        errors, such as ``roc_auc`` and ``roc_auc_se``; and ``fit_s``, the median seconds of a fit.
-        ``log_loss_behind``, or ``rmse_behind`` of regressors, is the distance from the best model.
-        Its standard error tells whether a difference is more than chance. It is mostly smaller than
-        those of the two models, because a difficult fold is difficult for both.
-        `dask_dml.metrics.plot_comparison` draws the table.
+        One row per model, with the metrics of `dask_dml.metrics.evaluate`, their standard errors
+        (for example ``roc_auc`` and ``roc_auc_se``), and the median fit time in seconds, ``fit_s``.
+        ``log_loss_behind`` (``rmse_behind`` for regressors) is the difference from the best model,
+        and its standard error shows whether that difference is significant. This error is usually
+        smaller than the standard errors of the two models, because a hard fold is hard for both.
+        Plot the table with `dask_dml.metrics.plot_comparison`.
 
     Raises
     ------
@@ -70,18 +71,18 @@ def compare_models(
     Warns
     -----
     FitFailedWarning
-        If a model fails. Its row is empty, and the others go on. If all fail, the error of the
-        first one is raised.
+        If a model fails. Its row is left empty, and the comparison continues with the others. If
+        all models fail, the error of the first one is raised.
 
     See Also
     --------
-    dask_dml.compare : Compares two datasets.
-    dask_dml.model_selection.GridSearchCV : Compares parameters of one model.
+    dask_dml.compare : Compare two datasets.
+    dask_dml.model_selection.GridSearchCV : Compare hyperparameters of one model.
 
     References
     ----------
-    Standard errors allow for folds that share training rows: Nadeau & Bengio 2003, "Inference for
-    the generalization error".
+    The standard errors are corrected for the overlap between training sets, following Nadeau &
+    Bengio 2003, "Inference for the generalization error".
 
     Examples
     --------
@@ -90,93 +91,96 @@ def compare_models(
     >>> from dask_dml.linear_model import LogisticRegression
     >>> from sklearn.dummy import DummyClassifier
     >>> x = np.arange(100.0)[:, None] % 10
-    >>> models = {"linear": LogisticRegression(), "constant": DummyClassifier()}
-    >>> dml.compare_models(models, x, x[:, 0] > 4)["accuracy"]
-    linear      1.0
-    constant    0.5
-    Name: accuracy, dtype: float64
+    >>> models = {"linear": LogisticRegression(), "baseline": DummyClassifier()}
+    >>> dml.compare_models(models, x, x[:, 0] > 4)["accuracy"].tolist()
+    [1.0, 0.5]
     """
-    is_of_classes = _check_models(models)
+    is_classification = _check_models(models)
     X, y = open_with_target(X, y)
     if isinstance(groups, str):
         if groups not in getattr(X, "columns", ()):
-            raise DataError(f"X has no column {groups!r}: give groups a column's name or values")
+            raise DataError(f"X has no column {groups!r}: groups must be a column name or an array")
         groups = X[groups]
     if groups is not None and isinstance(cv, Integral):
-        cv = (StratifiedGroupKFold if is_of_classes else GroupKFold)(cv)
-    with keep_rows(X, y, groups) as (X, y, groups):
-        return _compare(models, X, y, groups, cv=cv, is_of_classes=is_of_classes)
+        cv = (StratifiedGroupKFold if is_classification else GroupKFold)(cv)
+    with cache_data(X, y, groups) as (X, y, groups):
+        return _compare(models, X, y, groups, cv=cv, is_classification=is_classification)
 
 
 def _compare(
-    models: Any, X: Any, y: Any, groups: Any, *, cv: Any, is_of_classes: bool
+    models: Any, X: Any, y: Any, groups: Any, *, cv: Any, is_classification: bool
 ) -> pd.DataFrame:
-    main = "log_loss" if is_of_classes else "rmse"
+    main_metric = "log_loss" if is_classification else "rmse"
     rows = open_rows(X, y)
     first = next(iter(models.values()))
     target, _ = rows.target_and_weight(first)
     labels = flatten_labels(first, compute_known_columns(y=target)["y"])
-    splitter = check_cv(cv, labels, classifier=is_of_classes)
+    splitter = check_cv(cv, labels, classifier=is_classification)
     by_group = {} if groups is None else {"groups": to_memory(groups)[0]}
     splits = [(*map(as_indices, split),) for split in splitter.split(X, labels, **by_group)]
-    if is_of_classes:
+    if is_classification:
         splits = _without_unknown_classes(splits, labels)
-    found: dict[str, list[dict[str, float]]] = {name: [] for name in models}
+    scores: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
     for split in splits:
         for name, model in models.items():
             if name in errors:
                 continue
-            numbers = split
+            indices = split
             if rows.is_lazy and takes_lazy_data(model):
-                numbers = (*map(np.sort, split),)  # each partition is read once
+                # With sorted indices, each partition is read only once.
+                indices = (*map(np.sort, split),)
             elif rows.is_lazy:
                 model = ParallelPostFit(model)
             parts = [
                 (_safe_indexing(X, part), None if y is None else _safe_indexing(y, part))
-                for part in numbers
+                for part in indices
             ]
             try:
-                found[name].append(_measure(clone(model), *parts))
-            except Exception as error:  # noqa: BLE001 - any kind, of any package
+                scores[name].append(_fit_and_evaluate(clone(model), *parts))
+            except Exception as error:  # noqa: BLE001 - other libraries may raise anything
                 errors[name] = error
                 if len(errors) == len(models):
                     raise errors[next(iter(models))] from None
-                words = f"{name} failed, and its row is empty. {type(error).__name__}: {error}"
-                warnings.warn(words, FitFailedWarning, stacklevel=3)
-    kept = {name: pd.DataFrame(own) for name, own in found.items() if name not in errors}
-    folds = pd.concat(kept, names=["model", "fold"])
-    return _summarise(folds, splits, main).reindex([*models])
+                message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
+                warnings.warn(message, FitFailedWarning, stacklevel=3)
+    succeeded = {
+        name: pd.DataFrame(records) for name, records in scores.items() if name not in errors
+    }
+    folds = pd.concat(succeeded, names=["model", "fold"])
+    return _summarise(folds, splits, main_metric).reindex([*models])
 
 
 def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
-    """Leave out test rows whose class the training rows lack: no model has a loss for them."""
+    """Drop test samples whose class is not in the training set, as their loss is undefined."""
     known = [is_known_class(pd.unique(labels[train]), labels[test]) for train, test in splits]
-    known = [own if own.any() else ~own for own in known]  # `evaluate` says what is wrong
-    left_out = np.concatenate(
-        [labels[test[~own]] for (_, test), own in zip(splits, known, strict=True)]
+    # A test set with only unknown classes is kept whole, so that `evaluate` raises a clear error.
+    known = [mask if mask.any() else ~mask for mask in known]
+    dropped = np.concatenate(
+        [labels[test[~mask]] for (_, test), mask in zip(splits, known, strict=True)]
     )
-    if len(left_out):
+    if len(dropped):
         warnings.warn(
-            f"Test rows whose class is not in the training rows do not count: {len(left_out):,} of "
-            f"{sorted({*left_out.tolist()})[:5]}. To count them, merge rare classes",
+            "Test samples whose class is not in the training set are ignored: "
+            f"{len(dropped):,} of {sorted({*dropped.tolist()})[:5]}. To include them, merge rare "
+            "classes",
             UserWarning,
             stacklevel=4,
         )
-    return [(train, test[own]) for (train, test), own in zip(splits, known, strict=True)]
+    return [(train, test[mask]) for (train, test), mask in zip(splits, known, strict=True)]
 
 
 def _check_models(models: Any) -> bool:
-    """Refuse what cannot be compared, and return whether the models are classifiers."""
+    """Check that the models can be compared, and return whether they are classifiers."""
     if not isinstance(models, Mapping) or not models:
         raise TypeError(
             "compare_models(models=...) takes a dict of names and estimators, such as "
-            f"{{'linear': LogisticRegression()}}, and got {models!r}"
+            f"{{'linear': LogisticRegression()}}, got {models!r}"
         )
     kinds = {}
     for name, model in models.items():
         if isinstance(model, type) or not hasattr(model, "fit"):
-            raise TypeError(f"compare_models: {name!r} must be an estimator, and is {model!r}")
+            raise TypeError(f"compare_models: {name!r} must be an estimator, got {model!r}")
         kinds[name] = "classifier" if is_classifier(model) else "regressor"
         if kinds[name] == "regressor" and not is_regressor(model):
             raise IncompatibleError(
@@ -191,7 +195,9 @@ def _check_models(models: Any) -> bool:
     return "classifier" in kinds.values()
 
 
-def _measure(model: Any, train: tuple[Any, Any], test: tuple[Any, Any]) -> dict[str, float]:
+def _fit_and_evaluate(
+    model: Any, train: tuple[Any, Any], test: tuple[Any, Any]
+) -> dict[str, float]:
     started = time.perf_counter()
     model.fit(*train)
     seconds = time.perf_counter() - started
@@ -200,18 +206,18 @@ def _measure(model: Any, train: tuple[Any, Any], test: tuple[Any, Any]) -> dict[
     return metrics | {"fit_s": seconds}
 
 
-def _summarise(folds: pd.DataFrame, splits: list[Any], main: str) -> pd.DataFrame:
-    """Return means over the folds, and their standard errors."""
-    best = folds[main].groupby("model").mean().fillna(np.inf).idxmin()
-    behind = folds[main].sub(folds[main].xs(best, level="model"), level="fold")
-    folds.insert([*folds].index(main) + 1, f"{main}_behind", behind)
+def _summarise(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
+    """Return the mean of each metric over the folds, with its standard error."""
+    best = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
+    behind = folds[main_metric].sub(folds[main_metric].xs(best, level="model"), level="fold")
+    folds.insert([*folds].index(main_metric) + 1, f"{main_metric}_behind", behind)
     seconds = folds.pop("fit_s").groupby("model").median()
     by_model = folds.groupby("model")
-    share = np.mean([len(test) / len(train) for train, test in splits])
-    means, errors = by_model.mean(), by_model.std() * np.sqrt(1.0 / len(splits) + share)
-    found: dict[str, pd.Series[Any]] = {}
+    test_train_ratio = np.mean([len(test) / len(train) for train, test in splits])
+    means, errors = by_model.mean(), by_model.std() * np.sqrt(1.0 / len(splits) + test_train_ratio)
+    columns: dict[str, pd.Series[Any]] = {}
     for name in map(str, folds):
-        found |= {name: means[name], f"{name}_se": errors[name]}
+        columns |= {name: means[name], f"{name}_se": errors[name]}
         if name.endswith("_behind"):
-            found["fit_s"] = seconds
-    return pd.DataFrame(found).rename_axis(None)
+            columns["fit_s"] = seconds
+    return pd.DataFrame(columns).rename_axis(None)

@@ -1,10 +1,11 @@
-"""A backend of joblib for searches, whose fits share passes and encoded rows.
+"""A joblib backend that shares work between the fits of a hyperparameter search.
 
-scikit-learn gives the fits of a search to joblib. `SharedPasses` sees all of them first:
+scikit-learn submits the fits of a search to joblib. `SharedPasses` collects all of them before it
+runs any, which allows two optimisations:
 
-- Linear models that differ in their penalties are fitted together, in the same passes.
-- Other candidates that differ in the last step of a pipeline share the rows that the steps before
-  have transformed.
+- Linear models that differ only in their penalties are fitted jointly, in the same data passes.
+- Other candidates that differ only in the last step of a pipeline reuse the output of the preceding
+  transformers.
 
 Both apply only to steps and scorers known to give the same results as separate fits. All others,
 including subclasses of known ones, are fitted and scored by scikit-learn's own code.
@@ -45,19 +46,20 @@ from dask_dml.feature_extraction import text
 from dask_dml.linear_model._penalty_search import (
     SUMMED_SCORES,
     Split,
-    penalties_of,
+    get_penalty_parameters,
     search_penalties,
 )
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
-from dask_dml.model_selection._cache import Results, keep_rows
+from dask_dml.model_selection._cache import ResultStore, cache_data
 
-# joblib hands over the fits of a search as long as there are fewer than this many processes.
+# The backend reports this large number of workers, so that joblib submits the fits of a search
+# without waiting for any result.
 _N_JOBS = 1000
-# Parameters by which linear models may differ that are fitted together.
+# Linear models can be fitted jointly if they differ only in these parameters.
 _PENALTIES = ("C", "alpha", "l1_ratio")
 # Row-wise transformers whose `fit_transform` equals `fit` followed by `transform`. That excludes
 # `TargetEncoder`, and scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
-_IN_BOTH = (
+_COMMON_PREPROCESSORS = (
     "MinMaxScaler OneHotEncoder OrdinalEncoder PolynomialFeatures QuantileTransformer RobustScaler "
     "SplineTransformer StandardScaler"
 )
@@ -65,7 +67,7 @@ _VECTORIZERS = "CountVectorizer HashingVectorizer TfidfTransformer TfidfVectoriz
 _ROW_WISE = frozenset(
     getattr(module, name)
     for modules, names in (
-        ((preprocessing, sklearn.preprocessing), _IN_BOTH),
+        ((preprocessing, sklearn.preprocessing), _COMMON_PREPROCESSORS),
         ((text, sklearn.feature_extraction.text), _VECTORIZERS),
         ((impute, sklearn.impute), "SimpleImputer"),
         ((compose, sklearn.compose), "ColumnTransformer"),
@@ -78,14 +80,14 @@ _ROW_WISE = frozenset(
 
 
 def as_indices(rows: Any) -> NDArray[np.intp]:
-    """Return the numbers of the rows on one side of a split, which may be given as a mask."""
+    """Convert the training or test set of a split, which may be a boolean mask, to row indices."""
     rows = np.asarray(rows)
     return np.flatnonzero(rows) if rows.dtype == bool else rows
 
 
 @dataclass(frozen=True, eq=False)
 class _Fit:
-    """A candidate to be fitted to the training rows of a split, and scored on the test rows."""
+    """One candidate and one split: fit on the training set, then score on the test set."""
 
     estimator: Any
     X: Any
@@ -93,7 +95,7 @@ class _Fit:
     options: dict[str, Any]  # arguments of `_fit_and_score`
 
     def run(self) -> dict[str, Any]:
-        """Fit and score the candidate by itself."""
+        """Fit and score the candidate on its own, with scikit-learn's code."""
         options = self.options | dict(zip(("train", "test"), self.split, strict=True))
         if open_rows(self.X).is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
@@ -101,25 +103,26 @@ class _Fit:
         return result
 
     def raise_error(self) -> None:
-        """Fit once more, and raise the error of the fit itself."""
+        """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
         replace(self, options=self.options | {"error_score": "raise"}).run()
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """The candidate's parameters; none in plain cross-validation."""
+        """The candidate's hyperparameters, which are empty in plain cross-validation."""
         return self.options["parameters"] or {}
 
     @property
     def split(self) -> Split:
-        """Numbers of the rows to train and to test on."""
+        """The row indices of the training set and of the test set."""
         train, test = as_indices(self.options["train"]), as_indices(self.options["test"])
-        if open_rows(self.X).is_lazy:  # so that each partition is read once
+        # With sorted indices, each partition is read only once.
+        if open_rows(self.X).is_lazy:
             train, test = np.sort(train), np.sort(test)
         return train, test
 
     @property
     def may_share(self) -> bool:
-        """Whether only the score of this fit is needed, and the scorer is a standard one."""
+        """Whether this fit can share work: it needs only a score, from a standard scorer."""
         options = self.options
         is_routed = get_config()["enable_metadata_routing"] and self.last_step
         return (
@@ -128,17 +131,21 @@ class _Fit:
             and options["verbose"] <= 1  # at higher levels, each fit prints its result
             and not getattr(options.get("caller"), "_skl_callbacks", None)
             and "steps" not in self.parameters
-            # Any step may have requested the metadata, under any name.
+            # With metadata routing, any pipeline step may have requested the metadata, under any
+            # name.
             and not (is_routed and (options["fit_params"] or options["score_params"]))
         )
 
     @property
     def last_step(self) -> str:
-        """The prefix of the last step's parameters."""
+        """The parameter prefix of a pipeline's last step, or "" for a plain estimator."""
         return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
 
-    def divide_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the last step's parameters with these names, or all of its own, and the others."""
+    def split_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Split the candidate's parameters into those of the last step and the rest.
+
+        If ``names`` are given, the first dict contains only the parameters with these names.
+        """
         own = {
             name.removeprefix(self.last_step): value
             for name, value in self.parameters.items()
@@ -148,18 +155,18 @@ class _Fit:
         others = self.parameters.keys() - {self.last_step + name for name in own}
         return own, {name: self.parameters[name] for name in sorted(others)}
 
-    def open_steps(self, parameters: Mapping[str, Any]) -> tuple[list[Any], Any]:
-        """Return the transformers of a pipeline, and its last step, with some parameters."""
-        made = self._configure(parameters)
-        *steps, (_, last) = made.steps if type(made) is Pipeline else [("", made)]
+    def build_steps(self, parameters: Mapping[str, Any]) -> tuple[list[Any], Any]:
+        """Clone the estimator with ``parameters``, and return its transformers and last step."""
+        estimator = self._configure(parameters)
+        *steps, (_, last) = estimator.steps if type(estimator) is Pipeline else [("", estimator)]
         return [step for step in steps if step[1] not in (None, "passthrough")], last
 
     def describe(self) -> list[Any]:
-        """Return what the result depends on, except the rows."""
+        """Return everything that determines the result of this fit, except the data."""
         estimator = self._configure(self.parameters)
-        scorer, idle = self.options["scorer"], ("callbacks", "checkpoint", "runtime")
+        scorer, ignored = self.options["scorer"], ("callbacks", "checkpoint", "runtime")
         given = sorted(estimator.get_params().items())
-        settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in idle]
+        settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in ignored]
         return [type(estimator), settings, getattr(scorer, "_scorers", scorer), *self.split]
 
     def _configure(self, parameters: Mapping[str, Any]) -> Any:
@@ -169,7 +176,7 @@ class _Fit:
 
 @dataclass(eq=False)
 class _Job:
-    """Work that joblib handed over, and its results once they are known."""
+    """A batch of calls submitted by joblib, and its results once they are available."""
 
     batch: Any
     finish: Callable[[Any], None]
@@ -177,7 +184,7 @@ class _Job:
 
     @property
     def fit(self) -> _Fit | None:
-        """The fit of a search that this is, if it is one."""
+        """The fit that this job runs, or None if the job is not a single fit of a search."""
         (function, rows, options), *others = self.batch.items
         if others or getattr(function, "function", None) is not _fit_and_score:
             return None
@@ -186,63 +193,67 @@ class _Job:
 
 
 class SharedPasses(ParallelBackendBase):
-    """Runs the fits of a search together; see `GridSearchCV`."""
+    """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
 
     uses_threads = supports_sharedmem = True
-    default_n_jobs = 0  # leaves the number to the backend that runs separate fits
+    # Zero leaves the choice of n_jobs to the backend that runs the separate fits.
+    default_n_jobs = 0
 
-    def __init__(self, kept: Results | None = None, **options: Any) -> None:
+    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
         super().__init__(**options)
-        self._kept = kept
-        self._separate = get_active_backend()[0]
+        self._store = store
+        self._fallback_backend = get_active_backend()[0]
         self._waiting: list[_Job] = []
         self._n_jobs: int | None = None
-        self.failed: _Fit | None = None  # one of the last fits, if none of these succeeded
+        # If every fit of the latest batch failed, this is one of them.
+        self.failed: _Fit | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return a large number, so that all fits are handed over before the first one runs."""
+        """Return a large number, so that joblib submits all fits before the first one runs."""
         return _N_JOBS
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
-        """Take the arguments of a call of joblib."""
+        """Record the settings of the `Parallel` call that is about to use this backend."""
         self.parallel = parallel
         self._n_jobs = n_jobs or None
         return _N_JOBS
 
     def submit(self, func: Any, callback: Any = None) -> _Job:
-        """Take work, which begins when the first result is needed."""
+        """Queue a job. Nothing runs until joblib asks for the first result."""
         self._waiting.append(_Job(func, callback))
         return self._waiting[-1]
 
     def retrieve_result(self, out: _Job, timeout: float | None = None) -> list[Any]:
-        """Return the results of some work."""
+        """Return the results of a job, first running all queued jobs if necessary."""
         if out.results is None:
             waiting, self._waiting = self._waiting, []
             try:
                 self._run(waiting)
             except BaseException:
-                for job in waiting:  # which would keep the rows until garbage is collected
+                # The jobs would otherwise keep the data alive until the next garbage collection.
+                for job in waiting:
                     vars(job).clear()
                 raise
         out.results = out.results or out.batch()
         out.finish(out)
         results = out.results
-        vars(out).clear()  # joblib and the job refer to each other, and would keep the rows
+        # joblib and the job form a reference cycle, which would keep the data alive.
+        vars(out).clear()
         return results
 
     def _run(self, jobs: list[_Job]) -> None:
-        """Run all fits: those that share passes, those that share rows, and then the others."""
+        """Run the joint fits, then the fits that share transformed data, and then the rest."""
         fits = {job: fit for job in jobs if (fit := job.fit) is not None}
-        if self._kept is not None:
+        if self._store is not None:
             for job, fit in fits.items():
-                if (found := self._kept.read(fit.describe())) is not None:
-                    job.results = [found]
-        with parallel_config(backend=self._separate):
+                if (result := self._store.read(fit.describe())) is not None:
+                    job.results = [result]
+        with parallel_config(backend=self._fallback_backend):
             sharing = {job: fit for job, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
-            for group in _divide(sharing, by_split=True):
+            for group in _group_fits(sharing, by_split=True):
                 with ExitStack() as stack:
-                    if shared := _encode_once([fits[job] for job in group], stack):
+                    if shared := _transform_once([fits[job] for job in group], stack):
                         encoded = dict(zip(group, shared, strict=True))
                         self._run_together(encoded)
                         self._run_separately(encoded)
@@ -254,69 +265,76 @@ class SharedPasses(ParallelBackendBase):
         linear = {
             job: fit
             for job, fit in fits.items()
-            if job.results is None and penalties_of(fit.open_steps(fit.parameters)[1])
+            if job.results is None and get_penalty_parameters(fit.build_steps(fit.parameters)[1])
         }
-        for group in _divide(linear, *_PENALTIES):
+        for group in _group_fits(linear, *_PENALTIES):
             if results := _fit_together([fits[job] for job in group]):
                 self._finish(group, results)
 
     def _run_separately(self, fits: Mapping[_Job, _Fit]) -> None:
-        left = [job for job in fits if job.results is None]
-        # Other processes have no client, and would get copies of the rows that are kept here.
-        is_lazy = any(open_rows(fits[job].X).is_lazy for job in left)
+        pending = [job for job in fits if job.results is None]
+        # Lazy data requires threads: other processes have no Dask client, and each would receive a
+        # copy of the cached data.
+        is_lazy = any(open_rows(fits[job].X).is_lazy for job in pending)
         run = Parallel(
             self._n_jobs, return_as="generator", require="sharedmem" if is_lazy else None
         )
-        self._finish(left, run(delayed(_Fit.run)(fits[job]) for job in left))
+        self._finish(pending, run(delayed(_Fit.run)(fits[job]) for job in pending))
 
     def _finish(self, jobs: Sequence[_Job], results: Any) -> None:
         for job, result in zip(jobs, results, strict=True):
             job.results = [result]
-            if self._kept is not None and (fit := job.fit) and not result["fit_error"]:
-                self._kept.write(fit.describe(), result)
+            if self._store is not None and (fit := job.fit) and not result["fit_error"]:
+                self._store.write(fit.describe(), result)
 
 
 register_parallel_backend("dask_dml", SharedPasses)
 
 
-def _divide(fits: Mapping[_Job, _Fit], *names: str, by_split: bool = False) -> Iterator[list[_Job]]:
-    """Yield groups of unfinished fits that differ in these parameters of the last step, or any."""
+def _group_fits(
+    fits: Mapping[_Job, _Fit], *names: str, by_split: bool = False
+) -> Iterator[list[_Job]]:
+    """Group the unfinished fits that differ only in the named parameters of the last step.
+
+    Without ``names``, the fits of a group may differ in any parameter of the last step. With
+    ``by_split``, they must also use the same split.
+    """
     groups = defaultdict(list)
     for job, fit in fits.items():
         if job.results is None:
             rows = id(fit.X), id(fit.y), _split_key(fit) if by_split else None
-            others = fit.divide_parameters(*names)[1]
+            others = fit.split_parameters(*names)[1]
             key: Hashable = *rows, *((name, id(value)) for name, value in others.items())
             groups[key].append(job)
     yield from groups.values()
 
 
 def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
-    """Fit linear models that differ in their penalties alone, in shared passes.
+    """Jointly fit linear models that differ only in their penalties, sharing the data passes.
 
-    A `StandardScaler` that learns from the training rows of each split only changes the penalties,
-    so that all splits share the scaled rows. None says that the models need separate fits, or that
-    the splits do.
+    Fitting a `StandardScaler` on the training set of each split is equivalent to rescaling the
+    penalties, so all splits can share one scaled copy of the data. Returns None if the models or
+    the splits have to be fitted separately.
     """
     started_s, first, options = time.perf_counter(), fits[0], fits[0].options
-    steps, last = first.open_steps(first.parameters)
+    steps, last = first.build_steps(first.parameters)
     candidates = {id(fit.options["parameters"]): fit for fit in fits}
     splits = {_split_key(fit): fit.split for fit in fits}
-    given, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
+    fit_params, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
     is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
     # The estimator's own `fit` and `score` use a dataset's weights, unless others are given.
     own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
-    weight = own_weight if given.get(weight_name) is None else given[weight_name]
+    weight = own_weight if fit_params.get(weight_name) is None else fit_params[weight_name]
     score_weight = (options["score_params"] or {}).get("sample_weight")
     if score_weight is None and type(options["scorer"]) is _PassthroughScorer and not steps:
         score_weight = own_weight
     if (
         options["return_train_score"]
-        or hasattr(first.X, "owners")  # who keep their targets
-        or not {*given} <= {weight_name}
+        or hasattr(first.X, "owners")  # the parties do not share their targets
+        or not {*fit_params} <= {weight_name}
         or not {*(options["score_params"] or {})} <= {"sample_weight"}
         or (score_weight is not None and score_weight is not weight)
-        or (own_weight is not None and steps and given.get(weight_name) is None)
+        or (own_weight is not None and steps and fit_params.get(weight_name) is None)
         or len(fits) != len(candidates) * len(splits)
         or (steps and not (is_scaled and _is_row_wise(steps[0][1]) and last.fit_intercept))
     ):
@@ -327,70 +345,78 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
         return _score(fitted, X, y, options["scorer"], params, options["error_score"])
 
     metric = _summed_metric(options["scorer"]) if score_weight is weight else None
-    models = [fit.open_steps(fit.parameters)[1] for fit in candidates.values()]
+    models = [fit.build_steps(fit.parameters)[1] for fit in candidates.values()]
     models = [model.set_params(checkpoint=None) for model in models]
     X, scale = first.X, None
     try:
         if steps:
             scaler = clone(steps[0][1])
             X, scale = scaler.fit_transform(X), scaler.scale_
-        rows = X, first.y, given.get(weight_name)
+        rows = X, first.y, fit_params.get(weight_name)
         scores = search_penalties(models, rows, [*splits.values()], metric, score, scale)
     except (ValueError, DaskDMLError):
-        return None  # separate fits tell for each candidate what is wrong
+        # The caller falls back to separate fits, which report an error for each candidate.
+        return None
     seconds, results = (time.perf_counter() - started_s) / len(fits), []
     for fit in fits:
-        of_split = scores[[*splits].index(_split_key(fit))]
-        own = of_split[[*candidates].index(id(fit.options["parameters"]))]
+        split_scores = scores[[*splits].index(_split_key(fit))]
+        own = split_scores[[*candidates].index(id(fit.options["parameters"]))]
         result = {"fit_time": seconds, "score_time": 0.0, "fit_error": None, "test_scores": own}
         results.append(result | {"n_test_samples": len(fit.split[1])})
     return results
 
 
-def _encode_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | None:
-    """Return fits of the last step to rows that the steps before it have transformed once.
+def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | None:
+    """Run the transformers once, and return fits of only the last step on their output.
 
-    The given fits have the same split, and the same parameters of these steps, which learn from the
-    training rows. The transformed rows are kept until the ``stack`` closes. None says that the
-    fits have nothing to share.
+    The given fits must have the same split and the same transformer parameters. The transformers
+    are fitted on the training set, and their output is cached until ``stack`` closes. Returns None
+    if the fits have no work to share.
     """
     first, options = fits[0], fits[0].options
-    steps, last = first.open_steps(first.divide_parameters()[1])
-    prefix, given = first.last_step, options["fit_params"] or {}
+    steps, last = first.build_steps(first.split_parameters()[1])
+    prefix, fit_params = first.last_step, options["fit_params"] or {}
     if (
         len(fits) == 1
-        or not (steps or penalties_of(last))
+        or not (steps or get_penalty_parameters(last))
         or not all(_is_row_wise(step) for _, step in steps)
         or not hasattr(last, "__sklearn_tags__")
-        or get_tags(last).input_tags.pairwise  # it would mistake the features for a kernel matrix
+        # A pairwise estimator would mistake the features for a precomputed kernel matrix.
+        or get_tags(last).input_tags.pairwise
         or (open_rows(first.X).is_lazy and not takes_lazy_data([steps, last]))
-        or not all(name.startswith(prefix) for name in given)
+        or not all(name.startswith(prefix) for name in fit_params)
     ):
         return None
     X, y, (train, test) = first.X, first.y, first.split
-    given = {name.removeprefix(prefix): value for name, value in given.items()}
-    known: dict[str, Any] = {"fit_params": given, "score_params": options["score_params"] or {}}
+    fit_params = {name.removeprefix(prefix): value for name, value in fit_params.items()}
+    overrides: dict[str, Any] = {
+        "fit_params": fit_params,
+        "score_params": options["score_params"] or {},
+    }
     try:
         used = np.union1d(train, test)
         if len(used) < _num_samples(X):
-            known = {name: _check_method_params(X, each, used) for name, each in known.items()}
+            overrides = {
+                name: _check_method_params(X, each, used) for name, each in overrides.items()
+            }
             X, y = (None if each is None else _safe_indexing(each, used) for each in (X, y))
             train, test = np.searchsorted(used, train), np.searchsorted(used, test)
         if steps:
             target = None if y is None else _safe_indexing(y, train)
             X = clone(Pipeline(steps)).fit(_safe_indexing(X, train), target).transform(X)
-        (X,) = stack.enter_context(keep_rows(X))
+        (X,) = stack.enter_context(cache_data(X))
     except (ValueError, TypeError, DaskDMLError):
-        return None  # separate fits tell for each candidate what is wrong
-    known |= {"train": train, "test": test}
+        # The caller falls back to separate fits, which report an error for each candidate.
+        return None
+    overrides |= {"train": train, "test": test}
     return [
-        _Fit(clone(last), X, y, fit.options | known | {"parameters": fit.divide_parameters()[0]})
+        _Fit(clone(last), X, y, fit.options | overrides | {"parameters": fit.split_parameters()[0]})
         for fit in fits
     ]
 
 
 def _is_row_wise(step: Any) -> bool:
-    """Return whether a step is known to transform each row by itself, and to leave X as it is."""
+    """Return whether a step is known to transform each row independently, without modifying X."""
     if step is None or isinstance(step, str):
         return True
     if type(step) is Pipeline:

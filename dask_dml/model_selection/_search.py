@@ -1,4 +1,4 @@
-"""scikit-learn's searches and cross-validation, whose fits read lazy rows once."""
+"""scikit-learn's hyperparameter searches and cross-validation, reading lazy data only once."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data
-from dask_dml.model_selection._cache import Results, keep_rows
+from dask_dml.model_selection._cache import ResultStore, cache_data
 from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
 from dask_dml.wrappers import ParallelPostFit
 
-# Hyperband's first models learn from at least this many rows.
-_LEAST_ROWS = 100
+# Hyperband trains every model on at least this many samples, if the training set has them.
+_MIN_SAMPLES = 100
 _NO_PARTITION = (
-    "cross_val_predict only works for partitions: cross_val_predict(cv=...) must have each row in "
-    "one test set"
+    "cross_val_predict only works for partitions: cross_val_predict(cv=...) must put each sample "
+    "in exactly one test set"
 )
-# Parameters of searches whose values may include estimators.
+# These search parameters hold the candidate values, which may themselves be estimators.
 _GRIDS = ("param_grid", "param_distributions", "parameters")
 
 
@@ -58,7 +58,7 @@ _GRIDS = ("param_grid", "param_distributions", "parameters")
 def _open_data(
     estimator: Any, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
 ) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
-    """Read X, y and metadata once, and yield them in the form that all candidates take."""
+    """Read X, y and the metadata once, and yield them in a form that every candidate accepts."""
     X, y, *metadata = (
         v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
     )
@@ -67,7 +67,7 @@ def _open_data(
     with ExitStack() as stack:
         stack.enter_context(warned_once())
         if stays_lazy:
-            X, y, *metadata = stack.enter_context(keep_rows(X, y, *metadata))
+            X, y, *metadata = stack.enter_context(cache_data(X, y, *metadata))
             params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
         if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
             X, y = rows.dataset, rows.dataset.y if y is None else y
@@ -78,8 +78,11 @@ def _open_data(
         yield X, y, params
 
 
-def _of_best_estimator(name: str) -> Any:
-    """Make a method that also applies an estimator of another package to lazy data."""
+def _delegate_to_best_estimator(name: str) -> Any:
+    """Create a method that delegates to the best estimator.
+
+    If that estimator only accepts in-memory data, the method applies it to lazy data blockwise.
+    """
     inherited = getattr(BaseSearchCV, name)
 
     @wraps(inherited)
@@ -92,32 +95,32 @@ def _of_best_estimator(name: str) -> Any:
     def is_available(self: _Search) -> bool:
         try:
             return bool(getattr(super(_Search, self), name))
-        except AttributeError as error:  # its cause says why, such as refit=False
+        except AttributeError as error:  # the cause has the reason, such as refit=False
             raise error.__cause__ or error from None
 
     return available_if(is_available)(method)
 
 
 class _Search:
-    """Fits of a search that read lazy rows once, and go on where an earlier process died."""
+    """Mixin for searches that read lazy data once and can resume from a checkpoint."""
 
     checkpoint: Checkpoint | str | Path | None
-    pre_dispatch: Any = "all"  # a parameter of some searches
+    pre_dispatch: Any = "all"  # only some searches expose this as a parameter
     _checked_cv_orig: Any
     estimator: Any
     scorer_: Any
 
-    predict = _of_best_estimator("predict")
-    predict_proba = _of_best_estimator("predict_proba")
-    predict_log_proba = _of_best_estimator("predict_log_proba")
-    decision_function = _of_best_estimator("decision_function")
-    transform = _of_best_estimator("transform")
+    predict = _delegate_to_best_estimator("predict")
+    predict_proba = _delegate_to_best_estimator("predict_proba")
+    predict_log_proba = _delegate_to_best_estimator("predict_log_proba")
+    decision_function = _delegate_to_best_estimator("decision_function")
+    transform = _delegate_to_best_estimator("transform")
 
     def fit(self, X: Any, y: Any = None, **params: Any) -> Self:
-        """Fit and score all candidates, and then fit the best one to all rows.
+        """Fit and score all candidates, then refit the best one on the full data.
 
-        Rows and targets may be anything that the estimators of this package take. `params` are
-        further arguments of the estimator's `fit`, and ``groups``.
+        X and y can be of any type that the estimators of this package accept. `params` holds
+        ``groups`` for the splitter, and additional arguments for the estimator's `fit`.
         """
         grids = [getattr(self, name, None) for name in _GRIDS]
         with _open_data(self.estimator, X, y, params, grids) as data:
@@ -125,7 +128,7 @@ class _Search:
         return self
 
     def score(self, X: Any, y: Any = None, **params: Any) -> Any:
-        """Score the best estimator by `scoring`; `params` are metadata for the scorer."""
+        """Score the best estimator with `scoring`; `params` is metadata for the scorer."""
         rows, search = open_rows(X), copy(self)
         if rows.is_lazy and hasattr(self, "best_estimator_"):
             if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
@@ -140,22 +143,25 @@ class _Search:
         return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
-        kept = None
+        store = None
         if self.checkpoint is not None:
             if getattr(self, "random_state", 0) is None:
                 raise IncompatibleError(
-                    f"{type(self).__name__}(checkpoint=..., random_state=None) would draw other "
-                    "candidates when it goes on: give random_state an integer"
+                    f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
+                    "different candidates when it resumes: set random_state to an integer"
                 )
-            kept = Results(self.checkpoint, X, y, *params.values())
-        backend = SharedPasses(kept)
+            store = ResultStore(self.checkpoint, X, y, *params.values())
+        backend = SharedPasses(store)
         config = parallel_config(backend=backend)
-        backend.__dict__["terminate"] = config.unregister  # the last fit is no part of the search
+        # The backend unregisters itself when the search ends, because the final refit must not use
+        # it.
+        backend.__dict__["terminate"] = config.unregister
         try:
             with config:
                 super().fit(X, y, **params)  # type: ignore[misc]
         except ValueError:
-            # scikit-learn's error would hide the advice of our estimators in a long text.
+            # scikit-learn's long "all fits failed" message would bury our estimator's advice, so
+            # the original error is raised instead.
             if backend.failed is not None and takes_lazy_data(self.estimator):
                 backend.failed.raise_error()
             raise
@@ -163,13 +169,13 @@ class _Search:
 
 @with_parameters
 class _SearchParameters:
-    """Parameters of all searches.
+    """Parameters common to all searches.
 
     Parameters
     ----------
     checkpoint : Checkpoint, path, URL or None
-        Where to keep the results of finished fits. If the search is interrupted, the same call goes
-        on after them.
+        Where to store the results of finished fits. If the search is interrupted, repeating the
+        same call resumes it and skips those fits.
     """
 
     estimator: Any = field(kw_only=False)
@@ -185,27 +191,29 @@ class _SearchParameters:
 
 @with_parameters
 class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearchCV):
-    """Search for the best parameters, like scikit-learn's class of this name.
+    """Exhaustive search over a grid of hyperparameters, like scikit-learn's `GridSearchCV`.
 
-    Lazy rows are read once and kept for all fits, by the workers of the current cluster or else by
-    this process. Rows that would fill more than a quarter of the memory go to temporary files.
+    Lazy data is read once and cached for all fits, on the workers of the current cluster or, if
+    there is none, in this process. Data that would fill more than a quarter of the memory is cached
+    in temporary files.
 
-    `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet` of this package, alone or as the last
-    step of a pipeline, are fitted together if candidates differ in ``C``, ``alpha`` or
-    ``l1_ratio``: all candidates and folds advance in the same passes over the rows. Their scores
-    are those of separate fits up to `tol`. With `return_train_score` they are fitted one by one.
+    This package's `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet`, alone or as the last
+    step of a pipeline, are fitted jointly if the candidates differ in ``C``, ``alpha`` or
+    ``l1_ratio``: all candidates and folds share the same passes over the data. The scores match
+    those of separate fits to within `tol`. With `return_train_score`, they are fitted one by one.
 
-    Transformers of a pipeline learn from the training rows of each fold. Scalers, imputers,
-    vectorizers and encoders other than `TargetEncoder` do so once for all candidates that differ in
-    the last step only. With other steps, subclasses or custom scorers, each candidate is fitted
-    separately.
+    The transformers of a pipeline are fitted on the training set of each fold. Scalers, imputers,
+    vectorizers and encoders other than `TargetEncoder` are fitted only once for all candidates that
+    differ only in the last step. With other steps, subclasses or custom scorers, each candidate is
+    fitted separately.
 
-    If a candidate has an estimator of another package, lazy data is loaded into this process as
-    pandas, NumPy or SciPy objects. To keep the steps before it lazy, wrap it in
-    `dask_dml.wrappers.ParallelPostFit` or `Incremental`. Custom scorers get their test set in
+    If a candidate contains an estimator from another library, lazy data is loaded into this process
+    as pandas, NumPy or SciPy objects. To keep the preceding steps lazy, wrap that estimator in
+    `dask_dml.wrappers.ParallelPostFit` or `Incremental`. Custom scorers receive the test set in
     memory.
 
-    ``with joblib.parallel_config("dask_dml")`` makes scikit-learn's own searches run like this.
+    Inside ``with joblib.parallel_config("dask_dml")``, scikit-learn's own searches run in the same
+    way.
 
     Examples
     --------
@@ -225,9 +233,21 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
 
 @with_parameters
 class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.RandomizedSearchCV):
-    """Search some parameters at random, like scikit-learn's class of this name.
+    """Randomized search over hyperparameters, like scikit-learn's `RandomizedSearchCV`.
 
-    See `GridSearchCV` for how rows are read.
+    See `GridSearchCV` for how lazy data is read and cached.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.model_selection import RandomizedSearchCV
+    >>> from scipy.stats import loguniform
+    >>> X = np.random.default_rng(0).normal(size=(100, 2))
+    >>> distributions = {"alpha": loguniform(1e-3, 1.0)}
+    >>> search = RandomizedSearchCV(Ridge(), distributions, n_iter=3, cv=2, random_state=0)
+    >>> round(float(search.fit(X, X[:, 0]).best_score_), 2)
+    1.0
     """
 
     param_distributions: Any = field(kw_only=False)
@@ -240,9 +260,22 @@ class RandomizedSearchCV(_SearchParameters, _Search, sklearn.model_selection.Ran
 class HalvingRandomSearchCV(
     _SearchParameters, _Search, sklearn.model_selection.HalvingRandomSearchCV
 ):
-    """Search with few rows first and all rows at last, like scikit-learn's class of this name.
+    """Randomized search with successive halving, like scikit-learn's `HalvingRandomSearchCV`.
 
-    See `GridSearchCV` for how rows are read.
+    All candidates are first trained on a few samples, and the best ones on more and more. See
+    `GridSearchCV` for how lazy data is read and cached.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.model_selection import HalvingRandomSearchCV
+    >>> X = np.random.default_rng(0).normal(size=(90, 2))
+    >>> search = HalvingRandomSearchCV(
+    ...     Ridge(), {"alpha": [0.01, 10.0, 100.0]}, min_resources=30, cv=2, random_state=0
+    ... )
+    >>> search.fit(X, X[:, 0]).best_params_
+    {'alpha': 0.01}
     """
 
     param_distributions: Any = field(kw_only=False)
@@ -257,33 +290,35 @@ class HalvingRandomSearchCV(
     random_state: Any = None
 
     def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
-        """Search for the best parameters. ``classes`` are those of y, and need not be given."""
+        """Run the search. ``classes`` is not needed, as the classes are inferred from y."""
         return super().fit(X, y, **params)
 
 
-SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # its name in dask-ml
+SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # dask-ml's name for this class
 
 
 @with_parameters
 class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
-    """Search at random by Hyperband, which gives the better candidates more rows.
+    """Randomized hyperparameter search with Hyperband, which gives better candidates more data.
 
-    Successive halving has to choose between many candidates that begin with few rows, and few
-    candidates that begin with many. Hyperband tries several such choices, its brackets. The best
-    candidate has learnt from all training rows. `GridSearchCV` says how rows are read.
+    Successive halving must choose between starting many candidates on few samples and starting few
+    candidates on many samples. Hyperband tries several of these trade-offs, called brackets. The
+    best candidate is chosen among those trained on the full training set. See `GridSearchCV` for
+    how lazy data is read and cached.
 
     Parameters
     ----------
     parameters : dict or list of dicts
         Lists of values, or distributions, as in `RandomizedSearchCV`.
     max_iter : int
-        The last models learn from this many times as many rows as the first ones.
+        Ratio between the number of training samples of the last models and that of the first ones.
     aggressiveness : float
-        One in this many candidates goes on, with this many times as many rows.
+        Halving factor: each step keeps ``1 / aggressiveness`` of the candidates, and trains them on
+        ``aggressiveness`` times as many samples.
     test_size : float
-        Share of the rows to score on, if `cv` is None.
+        Fraction of the samples to use as the validation set, if `cv` is None.
     patience, tol
-        As in dask-ml; without effect.
+        Accepted for compatibility with dask-ml. They have no effect.
 
     References
     ----------
@@ -313,7 +348,7 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
     tol: Any = no_effect(1e-3)
 
     def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
-        """Search for the best parameters. ``classes`` are those of y, and need not be given."""
+        """Run the search. ``classes`` is not needed, as the classes are inferred from y."""
         check_parameters(self)
         has_several = isinstance(self.scoring, list | tuple | set | dict)
         if has_several and not isinstance(self.refit, str):
@@ -321,7 +356,7 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
         return super().fit(X, y, **params)
 
     def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
-        """Divide the rows once, so that all models are scored on the same ones."""
+        """Split the data once, so that all models are scored on the same validation samples."""
         cv = self._checked_cv_orig
         if self.cv is None:
             cv = ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
@@ -337,12 +372,16 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
             n_drawn = math.ceil((n_steps + 1) / (bracket + 1) * factor**bracket)
             candidates = [*ParameterSampler(self.parameters, n_drawn, random_state=random)]
             for step in range(n_steps - bracket, n_steps + 1):
-                size = max(round(n_rows * factor ** (step - n_steps)), min(n_rows, _LEAST_ROWS))
+                size = max(round(n_rows * factor ** (step - n_steps)), min(n_rows, _MIN_SAMPLES))
                 cv = check_cv([(np.sort(train[:size]), test) for train, test in splits])
-                known = {"iter": step, "n_resources": size, "bracket": bracket}
-                more = {name: [value] * len(candidates) for name, value in known.items()}
-                found = evaluate_candidates(candidates, cv, more)
-                order = np.argsort(-found[f"mean_test_{metric}"][-len(candidates) :], kind="stable")
+                step_info = {"iter": step, "n_resources": size, "bracket": bracket}
+                more_results = {
+                    name: [value] * len(candidates) for name, value in step_info.items()
+                }
+                results = evaluate_candidates(candidates, cv, more_results)
+                order = np.argsort(
+                    -results[f"mean_test_{metric}"][-len(candidates) :], kind="stable"
+                )
                 candidates = [candidates[k] for k in order[: math.ceil(len(candidates) / factor)]]
 
     @staticmethod
@@ -354,35 +393,64 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
 
 
 def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
-    """Evaluate metrics by cross-validation, like scikit-learn's function of this name.
+    """Evaluate metrics by cross-validation, like scikit-learn's `cross_validate`.
 
-    See `GridSearchCV` for how rows are read.
+    See `GridSearchCV` for how lazy data is read and cached.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.model_selection import cross_validate
+    >>> X = np.random.default_rng(0).normal(size=(60, 2))
+    >>> results = cross_validate(Ridge(alpha=0.01), X, X[:, 0], cv=3, scoring=["r2"])
+    >>> results["test_r2"].round(2).tolist()
+    [1.0, 1.0, 1.0]
     """
-    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
-        return sklearn.model_selection.cross_validate(**given)
+    with _open_arguments(estimator, X, y, options) as arguments, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_validate(**arguments)
 
 
 def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
-    """Score an estimator by cross-validation, like scikit-learn's function of this name.
+    """Score an estimator by cross-validation, like scikit-learn's `cross_val_score`.
 
-    See `GridSearchCV` for how rows are read.
+    See `GridSearchCV` for how lazy data is read and cached.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.model_selection import cross_val_score
+    >>> X = np.random.default_rng(0).normal(size=(60, 2))
+    >>> cross_val_score(Ridge(alpha=0.01), X, X[:, 0], cv=3).round(2).tolist()
+    [1.0, 1.0, 1.0]
     """
-    with _open_arguments(estimator, X, y, options) as given, parallel_config(SharedPasses()):
-        return sklearn.model_selection.cross_val_score(**given)
+    with _open_arguments(estimator, X, y, options) as arguments, parallel_config(SharedPasses()):
+        return sklearn.model_selection.cross_val_score(**arguments)
 
 
 def cross_val_predict(
     estimator: Any, X: Any, y: Any = None, *, method: str = "predict", **options: Any
 ) -> Any:
-    """Predict each row by a model that has not seen it, like scikit-learn's function of this name.
+    """Generate out-of-fold predictions, like scikit-learn's `cross_val_predict`.
 
-    Lazy rows are read once; see `GridSearchCV`. Their predictions are computed.
+    Lazy data is read only once; see `GridSearchCV`. The predictions are returned in memory, even
+    for lazy input.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.linear_model import Ridge
+    >>> from dask_dml.model_selection import cross_val_predict
+    >>> X = np.arange(1.0, 7.0)[:, None]
+    >>> cross_val_predict(Ridge(alpha=1e-6), X, 2 * X[:, 0], cv=3).round(2).tolist()
+    [2.0, 4.0, 6.0, 8.0, 10.0, 12.0]
     """
-    with _open_arguments(estimator, X, y, options) as given:
-        if open_rows(given["X"]).is_lazy:
-            return _predict_lazy_folds(method=method, **given)
+    with _open_arguments(estimator, X, y, options) as arguments:
+        if open_rows(arguments["X"]).is_lazy:
+            return _predict_lazy_folds(method=method, **arguments)
         try:
-            return sklearn.model_selection.cross_val_predict(method=method, **given)
+            return sklearn.model_selection.cross_val_predict(method=method, **arguments)
         except ValueError as error:
             if "only works for partitions" in str(error):
                 raise ValueError(_NO_PARTITION) from None
@@ -393,7 +461,7 @@ def cross_val_predict(
 def _open_arguments(
     estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
-    """Do what `_open_data` does for the arguments of a cross-validation function."""
+    """Apply `_open_data` to the arguments of a cross-validation function, and yield them all."""
     # The groups go under the empty key, which cannot collide with a metadata name.
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):

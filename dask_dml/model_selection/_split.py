@@ -1,8 +1,8 @@
-"""Training and test rows of any container.
+"""Train/test splits for every supported data container.
 
-`train_test_split` splits the partitions of a dask frame one by one, when they are computed. So only
-a column of times or groups is read in advance, or the row counts for ``shuffle=False``. For other
-data, and for sizes given as numbers of rows, scikit-learn splits the row indices.
+`train_test_split` splits a dask DataFrame lazily, one partition at a time. Only the time or group
+column is read in advance, or the partition lengths for ``shuffle=False``. For other data, and when
+the sizes are given as numbers of rows, scikit-learn splits the row indices.
 """
 
 from __future__ import annotations
@@ -28,27 +28,37 @@ from dask_dml._data.compute import run
 from dask_dml._data.dask_collections import (
     compute_columns,
     count_rows,
-    find_chunk_sizes,
+    freeze_frames,
     is_dask_frame,
     known_lengths,
     lazy_arrays,
-    settle_frames,
     unwrap_array,
     warn_of_order,
+    with_known_chunks,
 )
-from dask_dml._data.dtypes import SortKey, factorise, find_sort_key, level_name
+from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
 from dask_dml._data.indexing import take_partitions
 from dask_dml._data.inputs import open_rows
-from dask_dml._utils.param_validation import accepts_former
+from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 
 
 def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
-    """Return a splitter's number of splits. Lazy rows are only read if it depends on them."""
+    """Return the number of splits that a splitter makes.
+
+    Lazy data is read only if the number depends on it.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> from dask_dml.model_selection import KFold, compute_n_splits
+    >>> compute_n_splits(KFold(n_splits=3), da.zeros((12, 2), chunks=4))
+    3
+    """
     return int(cv.get_n_splits(X, y, groups))
 
 
-@accepts_former
+@accepts_dask_ml_arguments
 def train_test_split(
     *arrays: Any,
     test_size: float | None = None,
@@ -59,41 +69,43 @@ def train_test_split(
     groups: Any = None,
     time: Any = None,
 ) -> list[Any]:
-    """Split rows into those to train on and those to test on.
+    """Split data into a training set and a test set.
 
     Parameters
     ----------
     *arrays : dask or pandas DataFrame, dask or NumPy array, Dataset, path or others
-        Data with the same rows. CSV and Parquet files become dask frames.
+        Inputs with the same number of rows. CSV and Parquet files are read as dask DataFrames.
     test_size, train_size : float or int, optional
-        Fraction or number of the rows, by default 0.25 to test on and all others to train on.
+        Fraction or number of rows in each set. By default, the test set gets 25 % of the rows and
+        the training set gets the rest.
     random_state : int, RandomState or None
-        Equal numbers give equal splits.
+        Pass an integer for a reproducible split.
     shuffle : bool
         Whether to draw the test set at random and shuffle both sets; lazy data is shuffled within
         each partition or chunk. If False, the last rows are the test set, and the order is kept.
     stratify : str or array-like of shape (n,), optional
-        Column, or its name in the first of `arrays`, whose values have the same shares among test
-        rows.
+        Labels to stratify by, or the name of their column in the first of `arrays`. Each label has
+        the same proportion in both sets.
     groups : str or array-like of shape (n,), optional
-        Column whose equal values stay together, such as a customer's number. The share of test
-        rows is approximate then.
+        Group labels, such as customer ids, or the name of their column. All rows of a group go to
+        the same set, so the size of the test set is only approximate.
     time : str or array-like of shape (n,), optional
-        Column by whose order the last rows are the test rows: numbers, times, ordered categories,
-        or text such as "31.12.2024" or "2024-W52". Rows keep their order then.
+        Time of each row, or the name of that column. The latest rows become the test set, and the
+        order of the rows is kept. The values can be numbers, datetimes, ordered categories, or
+        strings such as "31.12.2024" or "2024-W52".
 
     Returns
     -------
     list
-        Training and test rows of each of `arrays`, as lazy as these are.
+        The training set and the test set of each of `arrays`. Lazy inputs give lazy outputs.
 
     Raises
     ------
     DataError
-        If the data have different numbers of rows, or no column of that name, or if the order of a
-        value in `time` is not certain.
+        If the inputs have different numbers of rows, if a named column does not exist, or if the
+        values in `time` cannot be ordered unambiguously.
     IncompatibleError
-        If arguments exclude each other.
+        If mutually exclusive arguments are given.
 
     Examples
     --------
@@ -101,8 +113,8 @@ def train_test_split(
     >>> from dask_dml.model_selection import train_test_split
     >>> orders = pd.DataFrame({"amount": range(8), "returned": [0, 1] * 4})
     >>> train, test = train_test_split(orders, test_size=0.5, stratify="returned", random_state=0)
-    >>> test["returned"].sum()
-    np.int64(2)
+    >>> int(test["returned"].sum())
+    2
     """
     if not arrays:
         raise ValueError("train_test_split needs data to split")
@@ -111,31 +123,33 @@ def train_test_split(
     if not shuffle:
         given.insert(0, "shuffle=False")
     if len(given) > 1:
-        raise IncompatibleError(f"train_test_split: {' and '.join(given)} exclude each other")
+        raise IncompatibleError(f"train_test_split: {' and '.join(given)} are mutually exclusive")
     opened = [_open(data) for data in arrays]
-    keys = {name: _find_column(opened[0], value, name) for name, value in rules.items()}
+    keys = {name: _get_column(opened[0], value, name) for name, value in rules.items()}
     default = ("random" if shuffle else "position", None)
     rule, key = next(((n, k) for n, k in keys.items() if k is not None), default)
     has_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
     if has_fractions and _are_partitioned_alike([*opened, *([] if key is None else [key])]):
         seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
-        return _split_frames(opened, rule, key, _fill_in_shares(test_size, train_size), seed)
+        return _split_frames(opened, rule, key, _resolve_fractions(test_size, train_size), seed)
     warn_of_order(*opened, key)
     sizes = {"test_size": test_size, "train_size": train_size}
-    if any(isinstance(array, da.Array) for array in opened):  # predictions will be arrays too
+    # Predictions for a dask array are arrays, so a Series target is converted to match them.
+    if any(isinstance(array, da.Array) for array in opened):
         opened = [_as_array(array) for array in opened]
-    known = iter(find_chunk_sizes(*(array for array in opened if isinstance(array, da.Array))))
+    known = iter(with_known_chunks(*(array for array in opened if isinstance(array, da.Array))))
     opened = [next(known) if isinstance(array, da.Array) else array for array in opened]
-    lengths = [_count_chunks(array) for array in opened]
+    lengths = [_get_chunk_lengths(array) for array in opened]
     sized = [a if n is None else range(sum(n)) for a, n in zip(opened, lengths, strict=True)]
     check_consistent_length(*sized)
     n_rows = sized[0].shape[0] if hasattr(sized[0], "shape") else len(sized[0])
     key = None if key is None else _read_column(key, rule, n_rows)
-    parts = _split_numbers(n_rows, rule, key, sizes, random_state)
-    # Lazy rows stay in their chunks, and everything else follows their order.
+    parts = _split_indices(n_rows, rule, key, sizes, random_state)
+    # Rows of lazy data stay in their chunks, and all other inputs are put in the same order.
     ends = np.cumsum(next((own for own in lengths if own is not None), [n_rows]))
     chunked = [_group_by_chunk(part, ends) for part in parts]
-    # Frames of several sources may differ in their divisions, and Dask would align them by these.
+    # The divisions are cleared because they may differ between frames from different sources, and
+    # Dask would use them to align the frames.
     return [
         take_partitions(array, own or (), rows, row_chunks).clear_divisions()
         if is_dask_frame(array)
@@ -146,7 +160,7 @@ def train_test_split(
 
 
 def _open(data: Any) -> Any:
-    """Open rows; a dask frame stays one even if a transformer has made it."""
+    """Open one input. A dask DataFrame is returned unchanged, even if a transformer produced it."""
     return data if is_dask_frame(data) else open_rows(data, argument="arrays", reads_files=True).X
 
 
@@ -159,85 +173,86 @@ def _are_partitioned_alike(given: Sequence[Any]) -> bool:
 
 
 def _as_array(values: Any) -> Any:
-    """Return a dask Series as a dask array, and other values as they are."""
+    """Convert a dask Series to a dask array, and return anything else unchanged."""
     return lazy_arrays(y=values)["y"] if is_dask_frame(values) and values.ndim == 1 else values
 
 
-def _count_chunks(array: Any) -> tuple[int, ...] | None:
-    """Return the rows in each chunk or partition of lazy data; None for rows in memory."""
+def _get_chunk_lengths(array: Any) -> tuple[int, ...] | None:
+    """Return the number of rows in each chunk or partition, or None for in-memory data."""
     if is_dask_frame(array):
         return count_rows(array)
     return array.grid.row_chunks if hasattr(array, "grid") else known_lengths(array)
 
 
-def _split_numbers(
+def _split_indices(
     n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
 ) -> list[NDArray[np.intp]]:
-    """Return the numbers of the training rows and of the test rows, in their new order."""
-    numbers, split = np.arange(n_rows), partial(sklearn.model_selection.train_test_split, **sizes)
+    """Return the row indices of the training set and of the test set, in output order."""
+    indices, split = np.arange(n_rows), partial(sklearn.model_selection.train_test_split, **sizes)
     if rule == "groups":
         random = check_random_state(random_state)
         splitter = sklearn.model_selection.GroupShuffleSplit(1, random_state=random, **sizes)
-        return [random.permutation(part) for part in next(splitter.split(numbers, groups=key))]
+        return [random.permutation(part) for part in next(splitter.split(indices, groups=key))]
     if rule in ("random", "stratify"):
-        return [*split(numbers, stratify=key, random_state=random_state)]
-    if rule == "time":  # rows without a time are training rows
-        numbers = pd.Series(key).sort_values(kind="stable", na_position="first").index.to_numpy()
-    return [np.sort(part) for part in split(numbers, shuffle=False)]
+        return [*split(indices, stratify=key, random_state=random_state)]
+    # Rows with a missing time sort first, which puts them in the training set.
+    if rule == "time":
+        indices = pd.Series(key).sort_values(kind="stable", na_position="first").index.to_numpy()
+    return [np.sort(part) for part in split(indices, shuffle=False)]
 
 
 def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, list[int]]:
-    """Sort row indices stably by chunk, and count those in each chunk."""
+    """Stable-sort row indices by chunk, and return them with the count for each chunk."""
     chunk = np.searchsorted(ends, rows, side="right")
     return rows[np.argsort(chunk, kind="stable")], np.bincount(chunk, minlength=len(ends)).tolist()
 
 
-def _find_column(first: Any, column: Any, argument: str) -> Any:
-    """Return a column that is given by its name, or as it is."""
+def _get_column(first: Any, column: Any, argument: str) -> Any:
+    """Look up a column name in the first input. An array of values is passed through."""
     if not isinstance(column, str):
         return None if column is None else unwrap_array(column, argument)
     if column in getattr(first, "columns", ()):
         return first[column]
     known = getattr(first, "columns", [getattr(first, "target", None)])
-    if [*known] == [column]:  # the name of a dataset's target
+    if [*known] == [column]:  # the name refers to the target of a dataset
         return first.y
     raise DataError(
-        f"train_test_split({argument}={column!r}): there is no such column in the first data; it "
+        f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
         f"has {', '.join(map(repr, list(known)[:30]))}"
     )
 
 
 def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
-    """Compute a column; labels of all types become numbers, and times keep their order."""
+    """Load a column into memory, as integer codes for labels or as sortable values for times."""
     if is_dask_collection(column):
         column = compute_columns(**{argument: column})[argument]
     values = pd.Series(column)
     if len(values) != n_rows:
-        raise DataError(f"{argument} has {len(values):,} values, and the data {n_rows:,} rows")
+        raise DataError(f"{argument} has {len(values):,} values, but the data has {n_rows:,} rows")
     if argument == "time":
-        return _sort_values(values)[1]
+        return _to_sortable(values)[1]
     return pd.factorize(values, sort=True, use_na_sentinel=False)[0]
 
 
-def _sort_values(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
-    """Find how to sort the rows by a column, and return its values for that."""
+def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
+    """Infer the sort key of a time column, and return it with the column's sortable values."""
     known = column.dropna()
     if known.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
-    key = find_sort_key(column)
+    key = infer_sort_key(column)
     values = None if key is None else key(column)
-    unread = known if values is None else column[pd.isna(values) & column.notna().to_numpy()]
-    if key is None or values is None or len(unread):
+    unparsed = known if values is None else column[pd.isna(values) & column.notna().to_numpy()]
+    if key is None or values is None or len(unparsed):
         raise DataError(
             f"train_test_split(time={column.name!r}): the order of text such as "
-            f"{unread.iloc[0]!r} is not certain; make times of it with pandas.to_datetime("
-            "..., format=...), or dask.dataframe.to_datetime for dask frames"
+            f"{unparsed.iloc[0]!r} is ambiguous; convert the column with pandas.to_datetime("
+            "..., format=...), or dask.dataframe.to_datetime for dask DataFrames"
         )
     return key, values
 
 
 def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
-    """Take rows of an opened array, or of the data as they were given if these are a table."""
+    """Select rows from the opened array, or from the original if it is a Polars or Arrow table."""
     library = type(given).__module__.partition(".")[0]
     if library in ("polars", "pyarrow"):
         return given[rows] if library == "polars" else given.take(rows)
@@ -248,8 +263,8 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
     return [array[row] for row in rows] if isinstance(array, list | tuple) else array[rows]
 
 
-def _fill_in_shares(test: float | None, train: float | None) -> tuple[float, float]:
-    """Return the fractions of test and training rows."""
+def _resolve_fractions(test: float | None, train: float | None) -> tuple[float, float]:
+    """Validate the test and training fractions, fill in the defaults, and return both."""
     for name, size in {"test_size": test, "train_size": train}.items():
         if size is not None and not 0.0 < size < 1.0:
             raise ValueError(
@@ -259,48 +274,48 @@ def _fill_in_shares(test: float | None, train: float | None) -> tuple[float, flo
     if test is None:
         test = 0.25 if train is None else 1.0 - train
     train = 1.0 - test if train is None else train
-    if test + train > 1.0 + 1e-6:  # shares may be in single precision
-        raise ValueError(f"test_size={test} and train_size={train} are more than all rows")
+    if test + train > 1.0 + 1e-6:  # the tolerance allows for float32 fractions
+        raise ValueError(f"test_size={test} and train_size={train} sum to more than 1")
     return test, train
 
 
 def _split_frames(
-    frames: Sequence[Any], rule: str, key: Any, shares: tuple[float, float], seed: int
+    frames: Sequence[Any], rule: str, key: Any, fractions: tuple[float, float], seed: int
 ) -> list[Any]:
-    """Split each partition by a value of its rows: training rows are up to one edge.
+    """Split dask DataFrames lazily, one partition at a time.
 
-    That is a position, a time, a hash of the group or a random number. Test rows are above another
-    edge.
+    Each row is assigned a value: its position, its time, a hash of its group or a random number.
+    One threshold on that value selects the training rows, and a second one the test rows.
     """
     from dask_dml._data.partitions import count_partitions, have_same_rows, per_partition
 
     given = [*frames, *([] if key is None else [key])]
-    is_aligned, given = have_same_rows(given), settle_frames(*given)
-    test, train = shares
-    place: Any = None
-    edges: Any = 1.0 - train, test
+    is_aligned, given = have_same_rows(given), freeze_frames(*given)
+    test, train = fractions
+    to_values: Any = None
+    thresholds: Any = 1.0 - train, test
     starts: Any = range(count_partitions(given[0]))
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(given[-1]), initial=0)
         n_test = math.ceil(round(test * n_rows, 6))
         n_train = n_rows - n_test if test + train > 1.0 - 1e-6 else math.floor(train * n_rows)
-        edges = n_train, n_train + n_test
+        thresholds = n_train, n_train + n_test
     elif rule == "time":
-        place, values = _sort_values(pd.concat(run(given[-1].to_delayed(), is_local=False)))
-        edges = _find_edges(values, shares, f"time={key.name!r}")
+        to_values, values = _to_sortable(pd.concat(run(given[-1].to_delayed(), is_local=False)))
+        thresholds = _compute_thresholds(values, fractions, f"time={key.name!r}")
     elif rule == "groups":
-        place = partial(_hash_groups, seed=seed)
-        hashes = run([delayed(place)(part) for part in given[-1].to_delayed()], is_local=False)
-        edges = _find_edges(np.concatenate(hashes), shares, f"groups={key.name!r}")
-    # Unless they are sure to be aligned, each task gets the partitions of all frames and compares
-    # them. The key comes last.
-    beside = given[len(frames) :] if is_aligned else given
-    split = _PartitionSplit(rule, place, edges, seed)
+        to_values = partial(_hash_groups, seed=seed)
+        hashes = run([delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False)
+        thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
+    # Unless the frames are known to be aligned, each task receives the matching partition of every
+    # frame, to check that their lengths agree. The key column always comes last.
+    companions = given[len(frames) :] if is_aligned else given
+    split = _PartitionSplit(rule, to_values, thresholds, seed)
     return [
         frame.map_partitions(
             split.select,
             per_partition(starts),
-            *beside,
+            *companions,
             is_test=is_test,
             meta=frame._meta,
         )
@@ -310,64 +325,70 @@ def _split_frames(
 
 
 def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
-    """Hash each group to a number, which is the same in all partitions."""
-    codes, levels = factorise(column)
-    names = pd.Series([*map(level_name, levels.tolist()), None], dtype=object)
+    """Hash each row's group label to a number that is consistent across partitions."""
+    codes, categories = factorise(column)
+    names = pd.Series([*map(category_name, categories.tolist()), None], dtype=object)
     # Missing values have the code -1, which selects the last name.
-    numbers = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
-    return numbers.to_numpy()[codes]
+    hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
+    return hashes.to_numpy()[codes]
 
 
-def _find_edges(values: NDArray[Any], shares: tuple[float, float], argument: str) -> NDArray[Any]:
-    """Return the last value of the training rows, and that before the test rows.
+def _compute_thresholds(
+    values: NDArray[Any], fractions: tuple[float, float], argument: str
+) -> NDArray[Any]:
+    """Return the largest value in the training set, and the largest value below the test set.
 
-    Rows with equal values stay together. Both parts have some.
+    Rows with equal values go to the same set, and neither set is empty.
     """
     distinct, counts = np.unique(values[~pd.isna(values)], return_counts=True)
     if len(distinct) < 2:
         raise DataError(
             f"train_test_split({argument}): the column has only one value, and rows with equal "
-            "values stay together; name a column with more values"
+            "values stay together; use a column with more distinct values"
         )
     ends = np.cumsum(counts)
-    test, train = shares
+    test, train = fractions
     at = np.round(np.array([min(train, 1.0), 1.0 - test]) * ends[-1], 6)
-    found: NDArray[Any] = distinct[np.abs(ends[:-1, None] - at).argmin(axis=0)]
-    return found
+    thresholds: NDArray[Any] = distinct[np.abs(ends[:-1, None] - at).argmin(axis=0)]
+    return thresholds
 
 
 @dataclass(frozen=True)
 class _PartitionSplit:
-    """How partitions are split. ``place`` gives each row a value by its time or group."""
+    """The rule for splitting each partition.
+
+    For a split by time or by group, ``to_values`` maps the key column to the values that are
+    compared with ``thresholds``.
+    """
 
     rule: str
-    place: Any
-    edges: Any
+    to_values: Any
+    thresholds: Any
     seed: int
 
-    def select(self, part: Any, start: int, *beside: Any, is_test: bool) -> Any:
+    def select(self, part: Any, start: int, *companions: Any, is_test: bool) -> Any:
         """Select the training or the test rows of a partition.
 
         ``start`` is the offset of its first row when splitting by position, else the partition id.
         """
-        if any(len(each) != len(part) for each in beside):
+        if any(len(each) != len(part) for each in companions):
             raise DataError(
                 "train_test_split: partitions have inconsistent numbers of samples, "
-                f"{[len(each) for each in beside]}: filter all arguments alike, or split one frame "
-                "and take its columns afterwards"
+                f"{[len(each) for each in companions]}: apply the same filter to all inputs, or "
+                "split one DataFrame and select its columns afterwards"
             )
-        generator, (low, high) = np.random.default_rng((self.seed, start)), self.edges
+        generator, (low, high) = np.random.default_rng((self.seed, start)), self.thresholds
         if self.rule == "position":
             values: Any = start + np.arange(len(part))
             is_taken = (low <= values) & (values < high) if is_test else values < low
-        elif self.place is not None:
-            values = self.place(beside[-1])
-            # Rows without a time are training rows.
+        elif self.to_values is not None:
+            values = self.to_values(companions[-1])
+            # The negated comparison puts rows with a missing time in the training set.
             is_taken = values > high if is_test else ~(values > low)
         else:
             labels = np.zeros(len(part), int)
             if self.rule == "stratify":
-                labels = pd.factorize(beside[-1], use_na_sentinel=False)[0]
+                labels = pd.factorize(companions[-1], use_na_sentinel=False)[0]
             values = _spread(labels, generator)
             is_taken = values < high if is_test else values >= low
         rows = np.flatnonzero(is_taken)
@@ -375,13 +396,13 @@ class _PartitionSplit:
 
 
 def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray[np.float64]:
-    """Spread the rows of each label evenly over [0, 1), in random order."""
+    """Assign the rows of each label evenly spaced values in [0, 1), in random order."""
     order = np.lexsort((generator.random(len(labels)), labels))
     counts = np.bincount(labels)
     first = np.cumsum(counts) - counts
-    place = np.empty(len(labels))
-    # With a random start, small partitions have the right number of test rows on average.
-    starts = generator.random(len(counts))
+    values = np.empty(len(labels))
+    # A random offset gives small partitions the right number of test rows on average.
+    offsets = generator.random(len(counts))
     ranks = np.arange(len(labels)) - first[labels[order]]
-    place[order] = (ranks + starts[labels[order]]) / counts[labels[order]]
-    return place
+    values[order] = (ranks + offsets[labels[order]]) / counts[labels[order]]
+    return values

@@ -1,4 +1,4 @@
-"""scikit-learn's cross-validation splitters, which dask-ml's users import from here."""
+"""scikit-learn's cross-validation splitters, re-exported for compatibility with dask-ml."""
 
 from sklearn.model_selection import (
     GroupKFold,

@@ -1,4 +1,4 @@
-"""Preprocessing of tables and matrices of any size."""
+"""Scalers, encoders and other preprocessing for tables and matrices of any size."""
 
 from dask_dml._utils.lazy_import import attach
 

@@ -1,4 +1,4 @@
-"""Categories of frames and targets: `Categorizer`, `DummyEncoder` and `LabelEncoder`."""
+"""Encoders for categorical columns and labels: `Categorizer`, `DummyEncoder`, `LabelEncoder`."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from dask_dml.errors import DataError
 
 
 def with_categories(column: pd.Series[Any], dtype: Any) -> pd.Series[Any]:
-    """Convert a column to a type with categories; other values become missing."""
+    """Cast a column to a categorical dtype; values outside its categories become missing."""
     return column.astype("category").cat.set_categories(dtype.categories, ordered=dtype.ordered)
 
 
 def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, Any]) -> pd.DataFrame:
-    """Convert some columns to types with categories; their names need not be text."""
-    found = part.copy(deep=False)
+    """Cast columns to the given categorical dtypes; column names need not be strings."""
+    converted = part.copy(deep=False)
     for name, dtype in dtypes.items():
-        found[name] = with_categories(part[name], dtype)
-    return found
+        converted[name] = with_categories(part[name], dtype)
+    return converted
 
 
 class _FrameTransformer(SavedWhole, BaseEstimator):
-    """Takes frames of pandas, polars or Dask, and returns one of the same library."""
+    """Base class for transformers that map a pandas, polars or Dask DataFrame to the same type."""
 
-    # The columns that `transform` needs, and those of its result.
+    # The input columns that `transform` requires, and its output columns.
     columns_: pd.Index[Any]
     _names_out: pd.Index[Any]
 
@@ -57,17 +57,17 @@ class _FrameTransformer(SavedWhole, BaseEstimator):
         return np.asarray(self._names_out, dtype=object)
 
     def fit_transform(self, X: Any, y: Any = None) -> Any:
-        """Fit to a frame and transform it; y is not used."""
+        """Fit to a DataFrame and transform it; y is ignored."""
         return self.fit(X, y).transform(X)
 
     def transform(self, X: Any) -> Any:
-        """Return a frame of the same library, lazily for one of Dask."""
+        """Transform a DataFrame into one of the same library; a Dask result is lazy."""
         check_is_fitted(self)
         if absent := [*self.columns_.difference([*self._open(X).columns])]:
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
-        return self._map(copy(self)._convert, X)  # a later fit does not change lazy results
+        return self._map(copy(self)._convert, X)  # the copy shields lazy results from a refit
 
     def _open(self, X: Any) -> Any:
         X = X if is_dask_frame(X) else as_pandas(X)
@@ -76,8 +76,8 @@ class _FrameTransformer(SavedWhole, BaseEstimator):
                 f"{type(self).__name__} takes a DataFrame of pandas, polars or Dask, and got "
                 f"{type(X).__name__}: name the columns, as in pandas.DataFrame(X, columns=[...])"
             )
-        column_names(X)  # refuses names that occur twice
-        if is_frame(X):  # categories of polars
+        column_names(X)  # raises on duplicate column names
+        if is_frame(X):  # polars categoricals arrive as Arrow dictionary columns
             coded = [name for name in X.columns if str(X[name].dtype).startswith("dictionary")]
             X = X.assign(**{name: X[name].array.__arrow_array__().to_pandas() for name in coded})
         return X
@@ -90,24 +90,25 @@ class _FrameTransformer(SavedWhole, BaseEstimator):
 
 
 class Categorizer(_FrameTransformer, TransformerMixin):
-    """Convert columns of a frame to the type category, with the same categories in all partitions.
+    """Convert DataFrame columns to categorical dtype, with the same categories in all partitions.
 
-    `fit` reads dask DataFrames once. Values that it has not seen become missing in `transform`.
+    `fit` makes one pass over a Dask DataFrame. In `transform`, values that were not seen during
+    `fit` become missing.
 
     Parameters
     ----------
     categories : dict, optional
-        A `pandas.CategoricalDtype`, or a pair of categories and whether they are ordered, for each
-        column to convert. `fit` then reads no data.
+        Maps each column to convert to a `pandas.CategoricalDtype`, or to a tuple
+        ``(categories, ordered)``. If it is given, `fit` does not read any data.
     columns : sequence, optional
-        Columns to convert. By default, these are all columns with text, objects or categories.
+        Columns to convert. The default is all string, object and categorical columns.
 
     Attributes
     ----------
     columns_ : pandas.Index
         The columns that are converted.
     categories_ : dict
-        Their types, `pandas.CategoricalDtype`.
+        The `pandas.CategoricalDtype` of each converted column.
 
     Examples
     --------
@@ -125,7 +126,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         self.columns = columns
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Find the categories of the columns of a frame; y is not used."""
+        """Learn the categories of each column; y is ignored."""
         X = self._open(X)
         self._names_out = pd.Index([*X.columns])
         if self.categories is not None:
@@ -134,14 +135,15 @@ class Categorizer(_FrameTransformer, TransformerMixin):
                 for name, each in self.categories.items()
             }
         else:
-            levels = [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
-            columns = levels if self.columns is None else self.columns
+            non_numeric = [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
+            columns = non_numeric if self.columns is None else self.columns
             X = X[[*columns]]
             if is_dask_frame(X) and len(X.columns):
                 X = X.categorize(columns=[*columns], index=False)
             else:
                 X = X.astype("category")
-            # Dask gives categories the name of their column, and another type of text.
+            # Dask names the categories after their column and changes their string dtype, so the
+            # dtypes are rebuilt from plain lists.
             self.categories_ = {
                 name: pd.CategoricalDtype(each.categories.tolist(), each.ordered)
                 for name, each in X.dtypes.items()
@@ -154,25 +156,25 @@ class Categorizer(_FrameTransformer, TransformerMixin):
 
 
 class DummyEncoder(_FrameTransformer, TransformerMixin):
-    """Replace columns of the type category by a column of indicators for each category.
+    """One-hot encode the categorical columns of a DataFrame, like `pandas.get_dummies`.
 
-    A missing value, or one that is no category of the fit, has no indicator. For models of this
-    package, `OneHotEncoder` takes less memory.
+    Missing values and categories that were not seen during `fit` are False in every dummy column.
+    For the estimators of this package, `OneHotEncoder` uses less memory.
 
     Parameters
     ----------
     columns : sequence, optional
-        Columns to encode. By default, these are all columns of the type category, and columns of
-        text are refused.
+        Columns to encode. By default, all categorical columns are encoded, and string columns
+        raise an error.
     drop_first : bool, default False
-        Leave out the first category of each column.
+        Whether to drop the first category of each column.
 
     Attributes
     ----------
     columns_, transformed_columns_ : pandas.Index
-        The columns before and after `transform`, which puts indicators last.
+        The columns before and after `transform`. The dummy columns come last.
     dtypes_ : dict
-        Types of the encoded columns, `pandas.CategoricalDtype`.
+        The `pandas.CategoricalDtype` of each encoded column.
 
     Examples
     --------
@@ -190,10 +192,10 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         self.drop_first = drop_first
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Find the categories by the types of the columns; no data are read, and y is not used."""
+        """Take the categories from the column dtypes, without reading data; y is ignored."""
         X = self._open(X)
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
-        # Text is refused below, since it would otherwise silently stay text.
+        # String columns are selected so that they raise below, instead of passing through silently.
         texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
         columns = texts if self.columns is None else self.columns
         self.dtypes_ = meta.dtypes[[*columns]].to_dict()
@@ -210,7 +212,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         return self
 
     def inverse_transform(self, X: Any) -> Any:
-        """Return the columns before `transform`, from a frame like its result."""
+        """Convert the dummy columns back to the original categorical columns."""
         check_is_fitted(self)
         return self._map(copy(self)._decode, X)
 
@@ -221,43 +223,44 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     def _decode(self, part: pd.DataFrame) -> pd.DataFrame:
         if {*self.transformed_columns_} <= {*part.columns}:
             part = part[[*self.transformed_columns_]]
-        found, stop = part.copy(deep=False), len(self.columns_) - len(self.dtypes_)
+        decoded, stop = part.copy(deep=False), len(self.columns_) - len(self.dtypes_)
         for name, dtype in self.dtypes_.items():
             start, stop = stop, stop + max(len(dtype.categories) - self.drop_first, 0)
-            indicators = part.iloc[:, start:stop].to_numpy(bool)
-            # Without an indicator, it is the first category that was left out, or a missing value.
-            none = np.zeros((len(part), 1), bool)
-            codes = np.hstack([none, indicators]).argmax(axis=1) - (not self.drop_first)
-            found[name] = pd.Categorical.from_codes(codes, dtype=dtype)
-        return found[[*self.columns_]]
+            one_hot = part.iloc[:, start:stop].to_numpy(bool)
+            # A row that is False everywhere is the dropped first category, or else a missing value.
+            no_category = np.zeros((len(part), 1), bool)
+            codes = np.hstack([no_category, one_hot]).argmax(axis=1) - (not self.drop_first)
+            decoded[name] = pd.Categorical.from_codes(codes, dtype=dtype)
+        return decoded[[*self.columns_]]
 
 
 class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
-    """Encode the classes of a target as numbers from 0, like scikit-learn's class of this name.
+    """Encode target labels as integers from 0 to ``n_classes - 1``.
 
-    Dask arrays and Series are read once, and transformed lazily. The categories of a Series of the
-    type category are its classes, in their order, also those without rows. If Dask knows them,
-    `fit` reads nothing.
+    This extends `sklearn.preprocessing.LabelEncoder` to Dask arrays and Series, which are read once
+    in `fit` and transformed lazily. For a categorical Series, the classes are its categories in
+    their given order, including unused ones. If Dask already knows them, `fit` reads no data.
 
     Parameters
     ----------
     use_categorical : bool, default True
-        Use the categories of a Series. Otherwise, classes are sorted, as in scikit-learn.
+        Whether to use the categories of a categorical Series. If False, the classes are the sorted
+        distinct values, as in scikit-learn.
 
     Attributes
     ----------
     classes_ : ndarray of shape (n_classes,)
-        The classes.
+        The label of each class.
     dtype_ : pandas.CategoricalDtype or None
-        Type of the target, if its categories are used.
+        The dtype of the target if its categories are used, and otherwise None.
 
     Examples
     --------
     >>> import dask.array as da
     >>> from dask_dml.preprocessing import LabelEncoder
     >>> encoder = LabelEncoder()
-    >>> encoder.fit_transform(da.from_array(["late", "early", "late"])).compute()
-    array([1, 0, 1])
+    >>> encoder.fit_transform(da.from_array(["late", "early", "late"])).compute().tolist()
+    [1, 0, 1]
     >>> encoder.inverse_transform([0, 1]).tolist()
     ['early', 'late']
     """
@@ -266,7 +269,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         self.use_categorical = use_categorical
 
     def fit(self, y: Any) -> Self:
-        """Find the classes of y, an array-like, dask array or Series of shape (n,)."""
+        """Learn the classes of y, an array-like, Dask array or Series of shape (n_samples,)."""
         y = _one_column(y)
         self.dtype_ = None
         if isinstance(getattr(y, "dtype", None), pd.CategoricalDtype) and self.use_categorical:
@@ -274,23 +277,23 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
             self.classes_ = np.asarray(self.dtype_.categories)
         elif isinstance(y := _as_blocks(y), da.Array):
             sizes = (np.nan,) * y.numblocks[0]
-            classes = y.map_blocks(_find_classes, chunks=(sizes,), meta=y._meta)
+            classes = y.map_blocks(_unique_labels, chunks=(sizes,), meta=y._meta)
             self.classes_ = np.unique(compute_known_columns(y=classes)["y"])
         else:
             super().fit(y)
         return self
 
     def fit_transform(self, y: Any) -> Any:
-        """Find the classes of y, and return their numbers."""
+        """Learn the classes of y and return the encoded labels."""
         return self.fit(y).transform(y)
 
     def transform(self, y: Any) -> Any:
-        """Return the number of each class, lazily for dask data; ValueError names new classes."""
+        """Encode labels, lazily for Dask input. Unseen labels raise ValueError."""
         check_is_fitted(self)
         return _map(self._encode, _one_column(y))
 
     def inverse_transform(self, y: Any) -> Any:
-        """Return the class of each number; a Series if the fit has used categories."""
+        """Convert codes back to labels; the result is a Series if `fit` used categories."""
         check_is_fitted(self)
         y = _as_blocks(unwrap_array(y, "y"))
         if self.dtype_ is None or not isinstance(y, da.Array):
@@ -301,8 +304,8 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
 
     def _encode(self, y: Any) -> NDArray[Any]:
         if self.dtype_ is None:
-            found: NDArray[Any] = super().transform(np.asarray(y))
-            return found.astype(np.intp, copy=False)  # no rows would be floats
+            encoded: NDArray[Any] = super().transform(np.asarray(y))
+            return encoded.astype(np.intp, copy=False)  # empty input would give floats
         codes = with_categories(pd.Series(y), self.dtype_).cat.codes.to_numpy()
         if (codes < 0).any():
             new = np.asarray(y)[codes < 0]
@@ -317,20 +320,20 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
 
 
 def _one_column(y: Any) -> Any:
-    """Open a target, and take it out of a frame with one column."""
+    """Unwrap a target; a DataFrame with a single column becomes a Series."""
     y = unwrap_array(y, "y")
     columns: Any = y.columns if getattr(y, "ndim", 1) == 2 and hasattr(y, "columns") else ()
     return y[columns[0]] if len(columns) == 1 else y
 
 
 def _as_blocks(y: Any) -> Any:
-    """Return a dask array of dask data, and other data unchanged."""
+    """Convert Dask input to a 1-D Dask array, and return any other input unchanged."""
     is_lazy = is_dask_frame(y) or isinstance(y, da.Array)
     return ravel_column(lazy_arrays(y=y)["y"], "y") if is_lazy else y
 
 
 def _map(function: Callable[[Any], Any], y: Any) -> Any:
-    """Apply a function to labels, block by block to dask data."""
+    """Apply a function to labels, block by block if they are a Dask collection."""
     y = _as_blocks(y)
     if not isinstance(y, da.Array):
         return function(y)
@@ -338,5 +341,5 @@ def _map(function: Callable[[Any], Any], y: Any) -> Any:
     return y.map_blocks(function, dtype=meta.dtype, meta=meta)
 
 
-def _find_classes(y: NDArray[Any]) -> NDArray[Any]:
+def _unique_labels(y: NDArray[Any]) -> NDArray[Any]:
     return np.unique(refuse_missing(y, "y"))

@@ -1,7 +1,7 @@
-"""Functions of columns of numbers: polynomials, splines, quantiles, and those of one's own.
+"""Non-linear transformers: polynomials, splines, quantiles and user-defined functions.
 
-Means and variances of their results do not follow from those of the columns. So a later step of a
-pipeline reads dask data again to learn them, unless the table is small.
+The mean and variance of their output cannot be derived from the statistics of their input. A later
+pipeline step that needs them therefore makes another pass over Dask data, unless the data is small.
 """
 
 from __future__ import annotations
@@ -15,108 +15,114 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array
 
-from dask_dml._data.columns.stand_ins import StandIn
+from dask_dml._data.columns.stand_ins import SurrogateSample
 from dask_dml._data.dask_collections import FrameEncoding, is_dask_frame, map_partitions, map_rows
 from dask_dml._matrix.operations import empty_csr
 from dask_dml.preprocessing._scalers import NumberTransformer
 
 
 class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeatures):
-    """Add powers and products of the columns, like scikit-learn's class of this name.
+    """Generate polynomial and interaction features.
 
-    Parameters and attributes are those of `sklearn.preprocessing.PolynomialFeatures`. Dask arrays
-    and DataFrames, files and datasets are transformed lazily; `fit` does not read them.
+    Parameters and attributes are the same as in `sklearn.preprocessing.PolynomialFeatures`. Dask
+    arrays and DataFrames, files and datasets are transformed lazily; `fit` does not read them.
 
     Examples
     --------
     >>> import dask.array as da
     >>> from dask_dml.preprocessing import PolynomialFeatures
-    >>> PolynomialFeatures().fit_transform(da.from_array([[2.0, 3.0]])).compute()
-    array([[1., 2., 3., 4., 6., 9.]])
+    >>> PolynomialFeatures().fit_transform(da.from_array([[2.0, 3.0]])).compute().tolist()
+    [[1.0, 2.0, 3.0, 4.0, 6.0, 9.0]]
     """
 
     _sources = None
 
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        super()._summariser(table, later)  # refuses non-numeric columns
-        return None  # the number of columns is enough
+        super()._summariser(table, later)  # raises on non-numeric columns
+        return None  # fitting needs only the number of features
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
         table = self._learn(table, y)
-        self._fit_stand_in(StandIn(0.0, [0], table.columns))
+        self._fit_surrogate(SurrogateSample(0.0, [0], table.columns))
         return table
 
 
 class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransformer):
-    """Make B-splines of each column, like scikit-learn's class of this name.
+    """Generate a B-spline basis for each feature.
 
-    Parameters and attributes are those of `sklearn.preprocessing.SplineTransformer`. Dask arrays
-    and DataFrames, files and datasets are read once, partition by partition, and transformed
-    lazily. With ``knots="quantile"``, inner knots are as exact as the quantiles of `RobustScaler`.
+    Parameters and attributes are the same as in `sklearn.preprocessing.SplineTransformer`. Dask
+    arrays and DataFrames, files and datasets are fitted in one pass and transformed lazily. With
+    ``knots="quantile"``, their inner knots are estimated from a random sample; see `RobustScaler`
+    for the accuracy.
 
     Examples
     --------
     >>> import dask.array as da
     >>> from dask_dml.preprocessing import SplineTransformer
     >>> hours = da.from_array([[0.0], [6.0], [24.0]])
-    >>> SplineTransformer(n_knots=3, degree=1).fit_transform(hours).compute()
-    array([[1. , 0. , 0. ],
-           [0.5, 0.5, 0. ],
-           [0. , 0. , 1. ]])
+    >>> SplineTransformer(n_knots=3, degree=1).fit_transform(hours).compute().round(2).tolist()
+    [[1.0, 0.0, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]]
     """
 
     _sources = None
 
-    def _fit_stand_in(self, X: StandIn) -> None:
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
         is_quantile = isinstance(self.knots, str) and self.knots == "quantile"
-        super()._fit_stand_in(X.drawn if is_quantile else X)  # type: ignore[arg-type]
+        super()._fit_surrogate(X.sampled_rows if is_quantile else X)  # type: ignore[arg-type]
 
-    def _transform_none(self, dtype: Any) -> Any:
-        none = super()._transform_none(dtype)
-        return empty_csr(none.shape[1], none.dtype) if self.sparse_output else none
+    def _empty_output(self, dtype: Any) -> Any:
+        empty = super()._empty_output(dtype)
+        return empty_csr(empty.shape[1], empty.dtype) if self.sparse_output else empty
 
 
 class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTransformer):
-    """Map columns to a uniform or normal distribution, like scikit-learn's class of this name.
+    """Map each feature to a uniform or normal distribution.
 
-    Parameters and attributes are those of `sklearn.preprocessing.QuantileTransformer`. Dask arrays
-    and DataFrames, files and datasets are read once, partition by partition, and transformed
-    lazily.
+    Parameters and attributes are the same as in `sklearn.preprocessing.QuantileTransformer`. Dask
+    arrays and DataFrames, files and datasets are fitted in one pass and transformed lazily.
 
-    Their quantiles are as exact as those of `RobustScaler`, and the lowest and the highest value
-    are exact. ``subsample`` and ``random_state`` are for data in this process.
+    For such input, the minimum and maximum are exact and the other quantiles are estimated from a
+    random sample; see `RobustScaler` for the accuracy. ``subsample`` and ``random_state`` apply
+    only to in-memory data.
 
     Examples
     --------
     >>> import dask.array as da
     >>> from dask_dml.preprocessing import QuantileTransformer
     >>> incomes = da.from_array([[10.0], [20.0], [900.0]])
-    >>> QuantileTransformer(n_quantiles=3).fit_transform(incomes).compute()
-    array([[0. ],
-           [0.5],
-           [1. ]])
+    >>> QuantileTransformer(n_quantiles=3).fit_transform(incomes).compute().round(2).tolist()
+    [[0.0], [0.5], [1.0]]
     """
 
     _sources = None
 
-    def _fit_stand_in(self, X: StandIn) -> None:
-        super()._fit_stand_in(X.drawn)  # type: ignore[arg-type]
-        # scikit-learn has drawn a smaller sample of this one.
-        drawn = X.drawn.to_numpy(np.float64)
-        self.quantiles_ = np.nanpercentile(drawn, 100 * self.references_, axis=0)
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
+        super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]
+        # scikit-learn may have subsampled the rows again, so use the whole sample instead.
+        sample = X.sampled_rows.to_numpy(np.float64)
+        self.quantiles_ = np.nanpercentile(sample, 100 * self.references_, axis=0)
 
 
 class BlockTransformer(TransformerMixin, BaseEstimator):
-    """Apply a function to blocks of rows, lazily to dask arrays and DataFrames.
+    """Apply a function to each block of rows, lazily for Dask arrays and DataFrames.
 
     Parameters
     ----------
     func : callable
-        Takes some rows, in an array or a frame, and returns as many.
+        Takes an array or a DataFrame, and returns one with the same number of rows.
     validate : bool, default False
-        Refuse text, missing and infinite values.
+        Whether to raise an error on non-numeric, missing or infinite values.
     **kw_args
-        Further arguments of ``func``.
+        Keyword arguments passed to ``func``.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> import numpy as np
+    >>> from dask_dml.preprocessing import BlockTransformer
+    >>> X = da.from_array([[1.0, 4.0], [9.0, 16.0]], chunks=(1, 2))
+    >>> BlockTransformer(np.sqrt).fit_transform(X).compute().tolist()
+    [[1.0, 2.0], [3.0, 4.0]]
     """
 
     def __init__(self, func: Callable[..., Any], *, validate: bool = False, **kw_args: Any) -> None:
@@ -124,12 +130,12 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
         self.__dict__.update(kw_args)
 
     def get_params(self, deep: bool = True) -> dict[str, Any]:
-        """Return the parameters, with the arguments of ``func``."""
-        own = {name: getattr(self, name) for name in self._names}
-        return {**super().get_params(deep), **own}
+        """Return the parameters, including the keyword arguments of ``func``."""
+        kw_args = {name: getattr(self, name) for name in self._names}
+        return {**super().get_params(deep), **kw_args}
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Note the number of columns, which `transform` does not need."""
+        """Record the number of features. `transform` also works without calling `fit`."""
         self.n_features_in_ = X.shape[1]
         return self
 

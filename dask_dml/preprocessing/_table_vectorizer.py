@@ -39,7 +39,7 @@ from dask_dml._data.columns.schema import (
     learn_schema,
     reconcile,
 )
-from dask_dml._data.columns.select_encoder import Choice, Rules, choose_encoders
+from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml._data.compute import cluster_client
 from dask_dml._data.dask_collections import (
@@ -53,11 +53,11 @@ from dask_dml._data.dask_collections import (
 )
 from dask_dml._data.dtypes import are_named_rows, default_names
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.io.file_schema import CsvOptions, find_files
+from dask_dml._data.io.file_schema import CsvOptions, list_files
 from dask_dml._data.io.notation import get_decimals, get_notations
-from dask_dml._data.io.read_frame import are_table_files, open_for, open_tables
+from dask_dml._data.io.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._data.parse_warnings import warn_of_columns
-from dask_dml._monitoring.stages import followed
+from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError
 
@@ -66,67 +66,70 @@ from dask_dml.errors import DataError
 class TableVectorizer(RowTransformer, BaseEstimator):
     """Turn raw tables into features for linear models, or for trees.
 
-    `fit` looks at each column once and decides what becomes of it; `describe` tells what, and why:
+    `fit` inspects each column once and chooses an encoding; `describe` reports each choice and why:
 
-    - Numbers are scaled to mean 0 and deviation 1. Missing values become 0, and a feature of their
-      own marks them. Very skewed numbers get their logarithm as a second feature, and the first is
-      cut at five deviations. Numbers with at most ten values become categories, too.
-    - Text, booleans and categories become one feature for each level. Rare levels, and new ones in
-      later tables, count as "other", and missing values are a level of their own.
-    - Dates and times, also as text like 2024-12-31 or 31.12.2024, become year, month, weekday,
+    - Numeric columns are standardized. Missing values become 0 and get a missing-value indicator.
+      Highly skewed columns get their logarithm as a second feature, and the first is clipped at
+      five standard deviations. Columns with at most ten distinct values are also one-hot encoded.
+    - String, boolean and categorical columns are one-hot encoded. Rare and unseen categories are
+      grouped as "other", and missing values are a category of their own.
+    - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. Extrapolating the effect of the weekday takes a week of training
-      data, that of the month a year, and a trend two years. Of two correlated dates, such as order
-      and delivery, one becomes the interval between them.
-    - Ids, free text, and columns with only one value are left out.
+      data, the effect of the month a year, and a trend two years. Of two correlated dates, such as
+      order and delivery, one is encoded as the interval between them.
+    - Ids, free text and constant columns are dropped.
 
-    With ``for_trees=True`` the result is a DataFrame, which estimators of trees take, also those of
-    scikit-learn and LightGBM. Numbers stay as they are, and missing ones are NaN. Text becomes one
-    column of type category, with the same levels as above. The parts of dates are numbers.
+    With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
+    scikit-learn and LightGBM. Numeric columns are unchanged, with NaN for missing values. Each
+    string column becomes one categorical column, with the same categories as above. Date parts are
+    numeric.
 
-    To decide otherwise for a column, change its type, as in ``frame.astype({"zip": "category"})``,
-    or drop it.
+    To override the choice for a column, drop it or change its dtype, as in
+    ``frame.astype({"zip": "category"})``.
 
     Parameters
     ----------
     min_frequency : int, optional
-        Rows that a level needs for a feature of its own. The default grows with the square root of
-        the number of rows, from 2 for 100 rows to 50.
+        Minimum number of samples that a category needs to get its own feature. The default grows
+        with the square root of the number of samples, from 2 (for 100 samples) up to 50.
     max_categories : int, default 1000
-        Largest number of levels of a column with features of their own. Others are "other".
+        Maximum number of categories per column that get their own feature. The rest are "other".
     text : {"drop", "hash"}, default "drop"
-        Leave out free text, or make 128 features of its hashed words.
+        Whether to drop free text or to hash its words into 128 features.
     for_trees : bool, default False
-        Make features for trees.
+        Whether to produce features for tree-based models instead of linear models.
     interactions : bool, default False
-        Find up to 20 pairs of columns that act together, and make features of their combinations,
-        such as "carrier=AA & hour=[17, 20)". `fit` then needs the target. It includes ``splines``.
+        Whether to detect up to 20 pairwise interactions and add features for them, such as
+        "carrier=AA & hour=[17, 20)". `fit` then needs the target. This implies ``splines``.
     splines : bool, default False
-        Let the effect of a number or time change along its range. Up to 10 ranges of a number, and
-        32 periods of a time, get a feature of their own, such as "age=[25, 31)".
+        Whether to model non-linear effects by binning. Each numeric column gets up to 10 bins, and
+        each datetime column up to 32 periods, with one feature each, such as "age=[25, 31)".
     on_mismatch : {"warn", "raise"}, default "warn"
-        What `transform` does if a batch does not match the training data: values cannot be read,
+        What `transform` does if a batch does not match the training data: values cannot be parsed,
         their time zone or unit is in doubt, or a column is empty or has only unseen categories.
-        The last two need at least five rows, and more if such values were common in training.
-        "warn" gives one warning for the batch. "raise" reads lazy data once more, to raise before
-        anything is predicted. It still only warns of unreadable values if training had some too.
+        The last two checks need at least five rows, and more if such values were common in
+        training. "warn" issues one warning per batch. "raise" makes an extra pass over lazy data,
+        so that it raises before anything is predicted. If the training data also had unparsable
+        values in a column, such values still only cause a warning.
 
     Attributes
     ----------
-    feature_names_in_ : ndarray of shape (p,)
-        Names of the columns of the fit.
+    feature_names_in_ : ndarray of shape (n_features_in_,)
+        Names of the columns seen during `fit`.
     n_features_in_ : int
+        Number of columns seen during `fit`.
 
     Notes
     -----
-    Learning takes one pass over the data, partition by partition. Counts are exact, and so are the
-    means and ranges of numbers and times. If these are text, they are those of a random sample of
-    4,096 to 65,536 rows, like skewness and logarithms.
+    Fitting takes one pass over the data, partition by partition. Counts are exact, and so are the
+    means and ranges of numeric and datetime columns. For numbers and datetimes stored as text they
+    are estimated from a random sample of 4,096 to 65,536 rows, as are skewness and log transforms.
 
-    Pairs of columns are judged by the same sample. They have to predict rows that they were not
-    learnt from better than the two columns do alone [1]_. Trees find ranges and pairs themselves.
+    Interactions are selected on the same sample. A pair must predict validation rows better than
+    the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
 
-    Features are never written out as indicator columns. The result has numbers and codes, which
-    estimators of this package compute with. Other estimators see an array.
+    One-hot features are never materialized. The result stores numeric features and category codes,
+    which the estimators of this package use directly. Other estimators see an array.
 
     References
     ----------
@@ -143,7 +146,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     >>> model = make_pipeline(TableVectorizer(), LogisticRegression())
     >>> model = model.fit(orders, [0, 1, 0, 1] * 5)
     >>> model[0].get_feature_names_out().tolist()
-    ['amount=3.5', 'amount=12', 'amount=64', 'amount=80', 'country=DE', 'country=NL']
+    ['amount', 'amount=3.5', 'amount=12', 'amount=64', 'amount=80', 'country=DE', 'country=NL']
     """
 
     min_frequency: int | None = None
@@ -155,14 +158,14 @@ class TableVectorizer(RowTransformer, BaseEstimator):
     on_mismatch: Literal["warn", "raise"] = "warn"
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Learn the columns of a table.
+        """Choose and fit an encoder for each column of a table.
 
         Parameters
         ----------
-        X : DataFrame of pandas, polars or Dask, array-like of shape (n, p), or files
-            Files are a path, a glob, a folder or a list of CSV or Parquet files.
-        y : array-like of shape (n,), optional
-            Target, which only ``interactions`` use.
+        X : pandas, polars or Dask DataFrame, array-like of shape (n_samples, n_columns), or files
+            Files are given as a path, a glob, a folder or a list of CSV or Parquet files.
+        y : array-like of shape (n_samples,), optional
+            The target, which is only used if ``interactions=True``.
 
         Returns
         -------
@@ -171,18 +174,18 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         Raises
         ------
         DataError
-            If the table has no rows, if no column is left, or if two columns have the same name.
+            If the table has no rows, if all columns are dropped, or if column names are not unique.
         """
         self._learn(X, y)
         return self
 
     def fit_transform(self, X: Any, y: Any = None) -> Any:  # type: ignore[override]
-        """Learn the columns of a table, and return its features; see `fit` and `transform`."""
-        with followed(self) as call:
+        """Fit to a table and return its features; see `fit` and `transform`."""
+        with track_call(self) as call:
             table, lengths = self._learn(X, y)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
-            # `fit` has warned of what it cannot read.
+            # No batch check is needed, since `_learn` has already warned about unparsable values.
             return encode_table(self._encoder, table, None, lengths)
 
     def transform(self, X: Any) -> Any:
@@ -190,31 +193,32 @@ class TableVectorizer(RowTransformer, BaseEstimator):
 
         Parameters
         ----------
-        X : DataFrame of pandas, polars or Dask, array-like of shape (n, p), files, or dicts
-            The columns may have another order, and there may be more of them. A dict is one row,
-            and a list of dicts several.
+        X : pandas, polars or Dask DataFrame, array-like, files, or dicts
+            Named columns may be in any order, and extra ones are ignored. A dict is one sample, and
+            a list of dicts is several.
 
         Returns
         -------
-        block, dask array or DataFrame of shape (n, p)
-            Rows in this process become an object that holds numbers and codes, and that NumPy and
-            scikit-learn read as an array. Lazy rows become a dask array with blocks that other
-            libraries see as CSR matrices. With ``for_trees=True``, the result is a DataFrame of
-            pandas, or of Dask for lazy rows.
+        block, Dask array or DataFrame of shape (n_samples, n_features_out)
+            In-memory input gives an object that stores numeric features and category codes, which
+            NumPy and scikit-learn treat as an array. Lazy input gives a Dask array whose blocks
+            other libraries see as CSR matrices. With ``for_trees=True``, the result is a pandas
+            DataFrame, or a Dask DataFrame for lazy input.
 
         Raises
         ------
         DataError
-            If X lacks a column that was not left out, or as ``on_mismatch`` asks.
+            If X lacks a column that is used, or if ``on_mismatch="raise"`` and X does not match the
+            training data.
         """
         check_is_fitted(self)
         check_choice(self, "on_mismatch", "warn", "raise")
-        X = open_for(self, X).frame if are_table_files(X) else X
+        X = open_for_model(self, X).frame if are_table_files(X) else X
         table = _as_rows(X)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
             raise DataError(
                 f"X has {table.shape[1]} features, but TableVectorizer is expecting "
-                f"{self.n_features_in_} features as input: give it the columns of the fit, in order"
+                f"{self.n_features_in_} features as input: pass the training columns, in order"
             )
         if not hasattr(self, "feature_names_in_") and hasattr(table, "columns"):
             table = self._name_by_position(table)
@@ -224,7 +228,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         return encode_table(self._encoder, table, check, known_lengths(X))
 
     def _name_by_position(self, table: Any) -> Any:
-        """Give unnamed columns the labels that they had in the fit: numbers, or x0, x1, ..."""
+        """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ..."""
         names = [each.column for each in self._choices]
         given = [*map(str, table.columns)]
         is_default = default_names(len(names)) in (names, given)
@@ -234,13 +238,13 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         return table
 
     def _csv_options(self) -> CsvOptions:
-        """Return the options with which CSV files are read as in training."""
+        """Return the options that parse CSV files in the same way as the training data."""
         encoders = self._encoder.encoders
         numbers = [each for each in encoders if isinstance(each, NumberEncoder)]
         return CsvOptions(
             as_text=[each.column for each in encoders if _reads_text(each)],
             known_decimals=self._decimals | {each.column: each.form.decimal for each in numbers},
-            warns=False,  # `transform` does, of the columns that it uses
+            warns=False,  # `transform` warns instead, and only about the columns that it uses
         )
 
     def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
@@ -249,7 +253,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         Parameters
         ----------
         input_features : None
-            Not used; scikit-learn passes it.
+            Ignored; accepted for compatibility with scikit-learn.
         """
         check_is_fitted(self)
         return np.asarray(self._names_out, dtype=object)
@@ -259,27 +263,27 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         return self._encoder.names
 
     def describe(self) -> pd.DataFrame:
-        """Return a table that says for each column what became of it, and why.
+        """Report how each column was encoded, and why.
 
         Returns
         -------
         DataFrame
-            The index has the names of the columns. ``became`` is "number", "levels", "time",
-            "words" or "left out", and ``features`` the number of features. Pairs of columns come
-            last, the most useful first.
+            One row per column, indexed by name. ``became`` is "number", "levels" (categorical),
+            "time", "words" or "left out", ``features`` is the number of output features, and
+            ``reason`` explains the choice. Interactions ("pair") come last, the strongest first.
         """
         check_is_fitted(self)
         rows = []
         for each in self._choices:
             became, n_features = "left out", 0
             if each.encoder is not None:
-                became = "levels" if getattr(each.encoder, "levels", ()) else each.encoder.kind
+                became = "levels" if getattr(each.encoder, "categories", ()) else each.encoder.kind
                 n_features = len(type(self._encoder)([each.encoder]).names)
             rows.append((became, n_features, each.reason))
         names = [each.column for each in self._choices]
         for pair in self._encoder.pairs:
             names.append(f"{pair.first.label} & {pair.second.label}")
-            rows.append(("pair", len(pair.names), "together they tell more than each alone"))
+            rows.append(("pair", len(pair.names), "more predictive together than separately"))
         return pd.DataFrame(rows, pd.Index(names, name="column"), ["became", "features", "reason"])
 
     def __sklearn_tags__(self) -> Any:
@@ -292,13 +296,13 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         return tags
 
     def _learn(self, X: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
-        """Set the fitted attributes, and return the table and the rows of each partition."""
+        """Set the fitted attributes, and return the table and the length of each partition."""
         self._check_arguments()
-        with followed(self) as call:
+        with track_call(self) as call:
             if are_table_files(X):
                 call.begin("reading the files")
-                X = open_tables(*find_files(X, None), CsvOptions(warns=False)).frame
-            X, summary = (X.frame, X.stand_in) if isinstance(X, FrameEncoding) else (X, None)
+                X = open_tables(*list_files(X, None), CsvOptions(warns=False)).frame
+            X, summary = (X.frame, X.surrogate) if isinstance(X, FrameEncoding) else (X, None)
             table = _as_table(X)
             names, n_columns = column_names(table), len(table.columns)
             is_remote = is_dask_frame(table) and cluster_client() is not None
@@ -309,16 +313,16 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         if summary.n_rows < 2:
             raise DataError(
                 f"X has n_samples={summary.n_rows}: TableVectorizer needs at least two rows to "
-                "see what differs"
+                "detect which columns vary"
             )
         frequency = self.min_frequency or min(max(round(0.2 * summary.n_rows**0.5), 2), 50)
-        has_ranges = self.splines or self.interactions
-        rules = Rules(
-            frequency, self.max_categories, self.text, self.for_trees, has_ranges, self.interactions
+        has_bins = self.splines or self.interactions
+        options = EncoderOptions(
+            frequency, self.max_categories, self.text, self.for_trees, has_bins, self.interactions
         )
-        choices = choose_encoders(summary, rules)
+        choices = choose_encoders(summary, options)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
-        self._decimals = get_decimals(X)  # including the target's, which scoring needs
+        self._decimals = get_decimals(X)  # includes the target column, which scoring needs
         self._set_choices(choices)
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
@@ -326,10 +330,10 @@ class TableVectorizer(RowTransformer, BaseEstimator):
                 f"X has 0 feature(s) (shape={(summary.n_rows, len(self._choices))}) while a "
                 f"minimum of 1 is required, since all columns are left out: {reasons}"
             )
-        if summary.drawn is not None:
-            pairs = choose_pairs(self._encoder, summary.drawn, frequency)
+        if summary.sampled_rows is not None:
+            pairs = choose_pairs(self._encoder, summary.sampled_rows, frequency)
             self._set_choices(self._choices, pairs)
-        _warn_of_losses(self._choices)
+        _warn_about_unused_data(self._choices)
         if _has_names(X) and names is not None:
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
@@ -341,18 +345,18 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         return self.interactions
 
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that summarises partitions in the pass of a `ColumnTransformer`."""
+        """Return the function that summarises a partition in `ColumnTransformer`'s shared pass."""
         self._check_arguments()
         return partial(summarise_frame, columns=[*table.columns])
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
     ) -> FrameEncoding:
-        """Return a table from which `fit` learns without reading it."""
-        return replace(table, stand_in=summary)
+        """Attach ``summary`` to the table, so that `fit` needs no further pass."""
+        return replace(table, surrogate=summary)
 
     def _open_target(self, table: Any, y: Any) -> Any:
-        """Return the target as the table needs it, if there are interactions to find."""
+        """Return the validated target if interactions are enabled, and otherwise None."""
         if not self.interactions:
             return None
         target = Rows(table, unwrap_array(y, "y")).target_and_weight(self)[0]
@@ -361,7 +365,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             check_consistent_length(table, target)
         return target
 
-    def _set_choices(self, choices: list[Choice], pairs: Sequence[Pair] = ()) -> None:
+    def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
         self._choices = choices
         kind = FrameEncoder if self.for_trees else TableEncoder
         encoders = [each.encoder for each in choices if each.encoder is not None]
@@ -382,8 +386,8 @@ class TableVectorizer(RowTransformer, BaseEstimator):
             check_choice(self, name, True, False)
         if self.for_trees and (self.interactions or self.splines):
             raise ValueError(
-                "TableVectorizer(for_trees=True) takes no interactions or splines: leave them out, "
-                "since trees find both themselves"
+                "TableVectorizer(for_trees=True) does not support interactions or splines: omit "
+                "them, since trees find both themselves"
             )
 
     def _saved(self) -> Saved:
@@ -405,7 +409,7 @@ class TableVectorizer(RowTransformer, BaseEstimator):
         """Set the fitted attributes from what `_saved` returned."""
         attributes = saved.attributes
         pairs = [Pair.from_json(each) for each in attributes.get("pairs", ())]
-        self._set_choices([Choice.from_json(each) for each in attributes["columns"]], pairs)
+        self._set_choices([EncoderChoice.from_json(each) for each in attributes["columns"]], pairs)
         schema, self._decimals = attributes.get("schema", {}), dict(attributes.get("decimals", {}))
         self._schema = {
             name: ColumnSchema(**schema.get(name, {})) for name in self._encoder.columns
@@ -416,12 +420,12 @@ class TableVectorizer(RowTransformer, BaseEstimator):
 
 
 def _has_names(X: Any) -> bool:
-    """Whether columns have names, and may have another order; those of arrays have none."""
+    """Whether X has column names, so that columns are matched by name instead of by position."""
     return are_named_rows(X) or hasattr(X, "columns")
 
 
-def _warn_of_losses(choices: Sequence[Choice]) -> None:
-    """Say once what the fit leaves out, and what it cannot read."""
+def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
+    """Issue a single warning about all dropped columns and unparsable values."""
     lost = {each.column: f"left out, {each.reason}" for each in choices if not each.encoder}
     lost |= {
         each.column: each.unread + (each.encoder.expected and f"; give {each.encoder.expected}")
@@ -430,13 +434,13 @@ def _warn_of_losses(choices: Sequence[Choice]) -> None:
     }
     warn_of_columns(
         lost,
-        "TableVectorizer does not use all of the table. Correct or drop these columns, or make "
-        "features of them yourself. `describe` tells what became of each column.",
+        "TableVectorizer does not use all of the table. Correct or drop these columns, or encode "
+        "them yourself. `describe` shows how each column was encoded.",
     )
 
 
 def _reads_text(encoder: Encoder) -> bool:
-    """Whether an encoder knows better than the reader of CSV files what its column's text means."""
+    """Whether the CSV reader should leave a column as text, for its encoder to parse."""
     if isinstance(encoder, NumberEncoder):
         return bool(encoder.form.unit)
     if isinstance(encoder, TimeEncoder):
@@ -445,7 +449,7 @@ def _reads_text(encoder: Encoder) -> bool:
 
 
 def _as_rows(X: Any) -> Any:
-    """Return X as a DataFrame of pandas or Dask, or few rows as lists by column."""
+    """Return X as a pandas or Dask DataFrame or, if it has few rows, as a dict of column lists."""
     if type(X) is dict and not any(map(np.ndim, X.values())):
         return {str(name): [value] for name, value in X.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
@@ -455,12 +459,12 @@ def _as_rows(X: Any) -> Any:
 
 
 def _as_table(X: Any) -> Any:
-    """Return X as a DataFrame of pandas or Dask."""
+    """Return X as a pandas or Dask DataFrame."""
     rows = open_rows(X)
     if rows.dataset is not None:
         raise DataError(
-            f"TableVectorizer takes a table or its files, and got {X!r}: a dataset already has "
-            "numbers, which models take as they are"
+            f"TableVectorizer takes a table or its files, but got {X!r}: a dataset is already "
+            "numeric, so pass it to the model directly"
         )
     X = X if is_dask_frame(X) else rows.X
     if hasattr(X, "columns") and not isinstance(X, EncodedRows):
@@ -469,6 +473,6 @@ def _as_table(X: Any) -> Any:
         import dask.dataframe as dd
 
         return dd.from_dask_array(X, columns=default_names(X.shape[1]))
-    # Refuses complex and sparse data, and other shapes, as scikit-learn does.
+    # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
     rows = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
     return pd.DataFrame(rows, columns=default_names(rows.shape[1])).infer_objects()

@@ -1,4 +1,4 @@
-"""`TargetEncoder`, which replaces categories by the average target of their rows."""
+"""`TargetEncoder`, which replaces each category by the mean target of its samples."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml._data.columns.stand_ins import ColumnValues, StandIn
+from dask_dml._data.columns.stand_ins import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
     GROUP_COLUMN,
-    MOST_LABELS,
+    MAX_TARGET_CLASSES,
     N_GROUPS,
     add_moments,
     group_rows,
@@ -30,10 +30,10 @@ from dask_dml._data.dask_collections import (
     FrameEncoding,
     align_row_chunks,
     as_frame,
-    bind_form,
+    bind_converter,
+    freeze_frames,
     is_dask_frame,
     lazy_arrays,
-    settle_frames,
     unchanged,
 )
 from dask_dml.errors import DataError, IncompatibleError
@@ -43,20 +43,20 @@ _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 
 
 class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
-    """Encode categories by the average target of their rows, like scikit-learn's class.
+    """Encode each category by a shrunk estimate of the mean target of its samples.
 
-    Parameters and attributes are those of `sklearn.preprocessing.TargetEncoder`. Dask arrays and
-    DataFrames, files and datasets are read once, together with their target, and transformed
-    lazily.
+    Parameters and attributes are the same as in `sklearn.preprocessing.TargetEncoder`. Dask arrays
+    and DataFrames, files and datasets are fitted in one pass, together with their target, and
+    transformed lazily.
 
-    `fit_transform` encodes each row by the targets of other folds, so that a model cannot read a
-    row's own target from its features. The folds of dask data are random, stratified by the target,
-    and deterministic for a given partitioning. For dask data, ``cv`` is a number of folds up to 10,
-    or a `KFold` or `StratifiedKFold` with ``shuffle=True``, of which only ``n_splits`` is used.
+    To prevent target leakage, `fit_transform` uses cross fitting: each sample is encoded with the
+    targets of the other folds. For Dask data, the folds are random, stratified by the target, and
+    deterministic for a given partitioning. ``cv`` must then be a number of folds up to 10, or a
+    `KFold` or `StratifiedKFold` with ``shuffle=True``, of which only ``n_splits`` is used.
 
-    The 50,000 most frequent categories of a column of dask data are encoded. Others get the mean of
-    the target, as new ones do. Integers with more than 100 different values are a continuous
-    target.
+    For Dask data, only the 50,000 most frequent categories of a column are encoded. The others get
+    the overall target mean, like unseen categories. An integer target with more than 100 distinct
+    values is treated as continuous.
 
     Examples
     --------
@@ -72,14 +72,14 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
     _needs_target = True
 
-    def _fit_stand_in(self, X: StandIn) -> None:
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
         self._validate_params()
         self._fit(X.counted, **_OPTIONS)
         labels = X.targets[X.columns[0]]["label"]
         classes = np.unique(np.array(labels.dropna().tolist()))
-        is_many = bool(labels.isna().any()) or len(classes) > MOST_LABELS
+        is_many = bool(labels.isna().any()) or len(classes) > MAX_TARGET_CLASSES
         self.target_type_ = self.target_type
-        # scikit-learn warns if most rows have a class of their own.
+        # The classes are repeated because scikit-learn warns if most samples have a unique class.
         some = np.resize(classes, min(X.n_rows, 3 * len(classes)))
         if self.target_type == "auto":
             self.target_type_ = "continuous" if labels.isna().any() else type_of_target(some)
@@ -88,17 +88,17 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             raise DataError(
                 f"y has values such as {labels.iloc[0]!r}, and TargetEncoder(target_type="
                 f"{self.target_type_!r}) needs "
-                + ("numbers" if is_continuous else f"up to {MOST_LABELS} classes")
+                + ("numbers" if is_continuous else f"up to {MAX_TARGET_CLASSES} classes")
                 + ": choose another target_type"
             )
         self.classes_ = None if is_continuous else classes
         self._set_encodings(X, None, 1)
 
-    def _sums_by_category(self, X: StandIn) -> list[pd.DataFrame]:
-        """Return the sums of the target for each column; ``category`` is -1 for uncounted ones.
+    def _sums_by_category(self, X: SurrogateSample) -> list[pd.DataFrame]:
+        """Return each column's target statistics, with the ``category`` code (-1 if uncounted).
 
-        As in scikit-learn, values that are not among the given ``categories`` count for the first
-        one, although they are not ``is_known`` and are encoded by the mean.
+        As in scikit-learn, values outside user-specified ``categories`` contribute to the first
+        category's statistics, although ``is_known`` is False and they are encoded as the mean.
         """
         codes, is_known = self._transform(X.counted, **_OPTIONS)
         return [
@@ -109,9 +109,9 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             for j, sums in enumerate(X.targets[name] for name in X.columns)
         ]
 
-    def _set_encodings(self, X: StandIn, fold: int | None, n_folds: Any) -> Self:
-        """Set the encodings and the mean of the target from the rows outside of a fold."""
-        found = []
+    def _set_encodings(self, X: SurrogateSample, fold: int | None, n_folds: Any) -> Self:
+        """Compute the encodings and the target mean from all samples outside ``fold``."""
+        results = []
         for j, sums in enumerate(self._sums_by_category(X)):
             sums = sums[sums["group"] % n_folds != fold]
             if sums.empty:
@@ -126,40 +126,40 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                 is_binary = self.target_type_ == "binary"
                 hits = [labels != first] if is_binary else [labels == c for c in self.classes_]
                 outputs = [sums.assign(mean=hit.astype(float), scatter=0.0) for hit in hits]
-            found += [self._shrink(each, at, len(self.categories_[j])) for each in outputs]
-        self.encodings_ = [encoding for encoding, _ in found]
-        means = np.array([mean for _, mean in found[-len(outputs) :]])
+            results += [self._shrink(each, at, len(self.categories_[j])) for each in outputs]
+        self.encodings_ = [encoding for encoding, _ in results]
+        means = np.array([mean for _, mean in results[-len(outputs) :]])
         self.target_mean_ = means if self.target_type_ == "multiclass" else means[0]
         return self
 
     def _shrink(
         self, sums: pd.DataFrame, at: NDArray[np.intp], n_categories: int
     ) -> tuple[NDArray[np.float64], float]:
-        """Return the mean target of each category, drawn towards that of all rows, and the latter.
+        """Return each category's target mean, shrunk towards the global mean, and the global mean.
 
-        ``at`` has the category of each row of the sums (Micci-Barreca, 2001).
+        ``at`` holds the category of each row of ``sums``. See Micci-Barreca (2001).
         """
         n_rows, average, spread = (each[0] for each in add_moments(sums, np.zeros_like(at), 1))
-        size = n_categories + 1  # the last one is that of the entries without a category
+        size = n_categories + 1  # the extra slot collects the uncounted categories (-1)
         n, mean, scatter = (each[:-1] for each in add_moments(sums, at % size, size))
         with np.errstate(invalid="ignore", divide="ignore"):
             if self.smooth == "auto":
                 weight = spread / n_rows * n / (spread / n_rows * n + scatter / n)
             else:
                 weight = n / (n + self.smooth)
-            found = weight * mean + (1.0 - weight) * average
-        return np.where(np.isnan(found), average, found), float(average)
+            shrunk = weight * mean + (1.0 - weight) * average
+        return np.where(np.isnan(shrunk), average, shrunk), float(average)
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
-        n_folds, y = self._count_folds(), self._find_target(table, y)
+        n_folds, y = self._count_folds(), self._get_target(table, y)
         table = self._fit_table(table, y)
-        X, plain = table.stand_in, self._without_output_config()
+        X, plain = table.surrogate, self._without_output_config()
         if self.classes_ is not None:
             sizes = X.targets[X.columns[0]].groupby("label")["n"].sum()
             if (fewest := int(sizes.min())) < n_folds <= sizes.max():
                 warnings.warn(
                     f"The least populated class in y has only {fewest} members, which is less than "
-                    f"n_splits={n_folds}. If y is a quantity, give target_type='continuous'.",
+                    f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
                     UserWarning,
                     stacklevel=3,
                 )
@@ -167,11 +167,11 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         encoding = replace(
             table,
             frame=_with_groups(table, y),
-            form=bind_form(partial(_cross_fit, encoders, table.columns), table.form),
+            converter=bind_converter(partial(_cross_fit, encoders, table.columns), table.converter),
             columns=self._names_out,
             dtype=np.dtype(np.float64),
             row_nbytes=8 * len(self._sources),
-            stand_in=self._follow_folds(X, encoders),
+            surrogate=self._cross_fit_surrogate(X, encoders),
             has_codes=False,
         )
         return EncodedRows.of_frame(encoding)
@@ -180,7 +180,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         if self.shuffle != "deprecated" or self.random_state != "deprecated":
             warnings.warn(
                 "`TargetEncoder.shuffle` and `TargetEncoder.random_state` are deprecated in "
-                "scikit-learn, and have no effect on dask data: leave them out",
+                "scikit-learn, and have no effect on Dask data: omit them",
                 FutureWarning,
                 stacklevel=4,
             )
@@ -189,16 +189,18 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             n_folds = n_folds.n_splits
         if not (isinstance(n_folds, int | np.integer) and 2 <= n_folds <= N_GROUPS):
             raise IncompatibleError(
-                f"TargetEncoder(cv={self.cv!r}) is for data in this process: for dask data, give a "
-                f"number of folds from 2 to {N_GROUPS}"
+                f"TargetEncoder(cv={self.cv!r}) is only supported for in-memory data: for Dask "
+                f"data, pass a number of folds from 2 to {N_GROUPS}"
             )
         return int(n_folds)
 
-    def _follow_folds(self, X: StandIn, encoders: Sequence[TargetEncoder]) -> StandIn:
-        """Return the stand-in of the training rows, which have a value per category and fold."""
+    def _cross_fit_surrogate(
+        self, X: SurrogateSample, encoders: Sequence[TargetEncoder]
+    ) -> SurrogateSample:
+        """Return the surrogate sample of the cross-fitted output: a value per category and fold."""
         by_category, columns = self._sums_by_category(X), []
         for k, j in enumerate(self._sources):
-            # Rows without a category get the mean.
+            # Samples with an unknown category are encoded as the target mean.
             means = [np.ravel(each.target_mean_) for each in encoders]
             values = np.array(
                 [
@@ -209,33 +211,36 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             sums, counts = by_category[j], np.zeros(values.shape)
             at = sums["group"] % len(encoders), sums["category"].where(sums["is_known"], -1)
             np.add.at(counts, at, sums["n"])
-            columns.append(ColumnValues.of_counts(values.ravel(), counts.ravel(), X.n_drawn))
-        return StandIn.of_columns(self._names_out, columns, X.n_rows)
+            columns.append(ColumnValues.of_counts(values.ravel(), counts.ravel(), X.n_sampled))
+        return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         distinct, at = self._distinct_rows(X)
-        found = np.asarray(super()._transform_rows(distinct))
-        return np.take_along_axis(found, at[:, self._sources], axis=0)
+        encoded = np.asarray(super()._transform_rows(distinct))
+        return np.take_along_axis(encoded, at[:, self._sources], axis=0)
 
-    def _transform_none(self, dtype: Any) -> Any:
+    def _empty_output(self, dtype: Any) -> Any:
         return np.empty((0, len(self._sources)))
 
     @property
     def _sources(self) -> list[int]:
-        n_outputs = len(self.encodings_) // self.n_features_in_  # one for each of many classes
+        n_outputs = len(self.encodings_) // self.n_features_in_  # one per class if multiclass
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
 
 
 def _with_groups(table: FrameEncoding, y: Any) -> Any:
-    """Return the table's frame with a column of the groups that its summary assigned to rows."""
+    """Return the table's DataFrame with an extra column that holds each row's random group.
+
+    The groups are the same as when the table was summarised.
+    """
     import dask.dataframe as dd
 
     from dask_dml._data.partitions import per_partition, share_source
 
     if is_dask_frame(y) and share_source([table.frame, y]):
-        frame, y = settle_frames(table.frame, y)
+        frame, y = freeze_frames(table.frame, y)
     else:
-        (frame,) = settle_frames(table.frame)
+        (frame,) = freeze_frames(table.frame)
         rows = da.empty(sum(table.lengths or ()), chunks=(table.lengths,))
         y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
     numbers, meta = (
@@ -252,7 +257,7 @@ def _add_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
 def _cross_fit(
     encoders: Sequence[TargetEncoder], columns: Any, before: Callable[[Any], Any], part: Any
 ) -> NDArray[np.float64]:
-    """Encode each row of a partition by the encoder that has not seen its fold."""
+    """Encode each row of a partition with the encoder that was fitted without the row's fold."""
     folds, X = part[GROUP_COLUMN].to_numpy() % len(encoders), part.drop(columns=GROUP_COLUMN)
     X = X if before is unchanged else as_frame(X, before, columns)
     encoded = np.empty((len(X), len(encoders[0]._sources)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._asynchronous.membership import Directory
+from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._asynchronous.transport.message import Message
 
 CLOSED = "port 4000 of 10.0.0.2: timed out"
@@ -15,7 +15,7 @@ class Members:
 
     def __init__(self, n_members: int) -> None:
         self.now_s = 0.0
-        self.directory = Directory(lambda: self.now_s)
+        self.directory = Rendezvous(lambda: self.now_s)
         for block in range(n_members):
             values = {"worker": f"worker-{block}", "address": f"{block}", "blocks": (block,)}
             self.directory.handle(Message("join", values))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dask_dml._asynchronous.membership import DIRECTORY, Directory, Registration, Start, Until
+from dask_dml._asynchronous.membership import RENDEZVOUS, Registration, Rendezvous, Start, Until
 from dask_dml._asynchronous.parameter_server import ServerHost
 from dask_dml._asynchronous.transport.message import Message
 
@@ -35,12 +35,12 @@ def play(program, directory, wait=lambda condition: condition()):
         elif isinstance(step, Start):
             answer = play(step.program, directory, wait)
         else:
-            answer = directory.handle(step.message) if step.to == DIRECTORY else None
+            answer = directory.handle(step.message) if step.to == RENDEZVOUS else None
     raise AssertionError("the program does not end")
 
 
 def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
-    directory = Directory()
+    directory = Rendezvous()
     members = [Registration("worker", f"address {n}", (n,)) for n in range(2)]
     for member in (*members, members[0]):
         play(member.join() if member.number < 0 else member.renew(), directory)
@@ -52,7 +52,7 @@ def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
 
 
 def test_a_member_that_waits_hears_of_a_result_only_when_the_directory_has_it():
-    directory, state = Directory(), Silent()
+    directory, state = Rendezvous(), Silent()
     member = Registration("worker", "address", (0,))
     play(member.join(), directory)
     host = ServerHost(member, state)
@@ -68,13 +68,13 @@ def test_a_member_that_waits_hears_of_a_result_only_when_the_directory_has_it():
 
 
 def test_a_primary_that_waits_finds_out_that_others_have_replaced_it():
-    directory = Directory()
+    directory = Rendezvous()
     members = [Registration("worker", f"address {n}", (n,)) for n in range(3)]
     for member in members:
         play(member.join(), directory)
     host = ServerHost(members[0], Silent())
     play(members[0].renew(), directory)
     request = Message("next", {"member": 0, "epoch": members[0].view.epoch})
-    play(members[1].call(members[1].view.members[0], Message("next")), directory)
+    play(members[1].call(members[1].view.peers[0], Message("next")), directory)
     play(host.handle(request), directory)
     assert members[0].view.hosts_of(0)[0].number != 0

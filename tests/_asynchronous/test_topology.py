@@ -64,14 +64,14 @@ def test_staleness_is_a_positive_integer(staleness):
 )
 def test_fits_that_need_rounds_in_step_are_refused_before_data_is_read(model):
     model.set_params(runtime=dml.Runtime(client="local", consistency="async"))
-    with pytest.raises(IncompatibleError, match=r"in step.*async master-worker"):
+    with pytest.raises(IncompatibleError, match=r"synchronous sums.*async master-worker"):
         model.fit("no such dataset")
 
 
 def test_a_journal_of_other_rows_is_refused(tmp_path):
     runtime = dml.Runtime(client="local", consistency="async", journal=tmp_path / "fit.journal")
     model = LogisticRegression(runtime=runtime).fit(X, Y)
-    with pytest.raises(IncompatibleError, match="other blocks of rows: remove"):
+    with pytest.raises(IncompatibleError, match="different row chunks: remove"):
         model.fit(X[:-1], Y[:-1])
 
 

@@ -211,7 +211,7 @@ def test_a_loaded_model_says_what_was_not_saved(tmp_path, name):
         assert not hasattr(loaded, missing)
         with pytest.raises(AttributeError, match=f"{missing} is not kept in a saved model"):
             getattr(loaded, missing)
-    with pytest.raises(AttributeError, match="after a fit of the columns of several owners"):
+    with pytest.raises(AttributeError, match="after a fit of the columns of several parties"):
         loaded.owner_columns_  # noqa: B018
     with pytest.raises(AttributeError, match="object has no attribute 'history_'"):
         type(loaded)().history_  # noqa: B018

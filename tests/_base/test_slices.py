@@ -75,7 +75,7 @@ def test_a_model_has_the_columns_of_its_owners(models):
     other = clone(model)
     other.fit(X, NOISY)
     assert not hasattr(other, "owner_columns_")
-    with pytest.raises(AttributeError, match=r"after a fit of the columns of several owners"):
+    with pytest.raises(AttributeError, match=r"after a fit of the columns of several parties"):
         _ = other.owner_columns_
 
 
@@ -85,7 +85,7 @@ def test_a_fit_of_other_data_forgets_the_owners(models, tmp_path):
     assert model.owner_columns_ == OWNERS
     model.set_params(runtime=LOCAL).fit(X, NOISY)
     assert not hasattr(model, "owner_columns_")
-    with pytest.raises(IncompatibleError, match=r"save\(owner='bank'\): the fit had no owners' c"):
+    with pytest.raises(IncompatibleError, match=r"save\(owner='bank'\): the fit had no parties' c"):
         model.save(tmp_path / "s.zarr", owner="bank")
 
 
@@ -150,7 +150,7 @@ def test_a_single_slice_has_coefficients_but_cannot_predict(models, slices, tmp_
         assert part.owner_columns_ == OWNERS
         assert hasattr(part, "intercept_") == hasattr(part, "classes_") == (owner == "shop")
         alone = (
-            rf"is the slice of owner '{owner}', columns {start} to {stop - 1}, and cannot predict "
+            rf"is the slice of party '{owner}', columns {start} to {stop - 1}, and cannot predict "
             r"alone: put the slices of 'bank', 'shop', 'clinic' together with load_model"
         )
         rows = X[:, start:stop]
@@ -183,10 +183,10 @@ def test_slices_that_do_not_fit_together_are_named(models, slices, tmp_path):
     bank, shop, clinic = stores.values()
     models["two"].save(tmp_path / "whole.zarr")
     for stores_given, message in (
-        ([bank, shop], r"the slice of owner 'clinic', columns 5 to 8, is missing: .*'bank', 'sho"),
-        ([clinic], r"of owner 'bank', columns 0 to 2, and that of owner 'shop', columns 3 to 4, i"),
+        ([bank, shop], r"the slice of party 'clinic', columns 5 to 8, is missing: .*'bank', 'sho"),
+        ([clinic], r"of party 'bank', columns 0 to 2, and that of party 'shop', columns 3 to 4, i"),
         ([bank, shop, others["clinic"]], r"slices/bank.*others/clinic.* of different fits, "),
-        ([bank, shop, clinic, bank], r"both hold the slice of owner 'bank', columns 0 to 2: give"),
+        ([bank, shop, clinic, bank], r"both hold the slice of party 'bank', columns 0 to 2: give"),
         ([bank, tmp_path / "whole.zarr"], r"whole\.zarr holds a whole model, and not the slice "),
         ([tmp_path / "whole.zarr"], r"load it alone, with load_model\('.*whole\.zarr'\)"),
         ([], r"load_model\(\[\]\) has nothing to load"),
@@ -201,7 +201,7 @@ def test_a_slice_that_was_changed_is_refused(slices, tmp_path):
     stores = slices("two")
     arrays, said = load_arrays(stores["bank"])
     save_arrays(stores["bank"], {"coef": arrays["coef"][:, :2]}, said, overwrite=True)
-    with pytest.raises(StoreFormatError, match=r"bank.* coefficients for 2 columns, but owner 'b"):
+    with pytest.raises(StoreFormatError, match=r"bank.* coefficients for 2 columns, but party 'b"):
         dml.load_model(list(stores.values()))
 
 

@@ -190,7 +190,7 @@ class TestProfile:
     def test_text(self, profiled):
         result = call("profile", profiled / "old.zarr")
         assert result.stdout == f"{dml.profile(profiled / 'old.zarr')!r}\n"
-        assert "block 0: 100.0% of c is missing, and 0.0% in the rest" in result.stdout
+        assert "block 0: 100.0% of c is missing, versus 0.0% in the rest" in result.stdout
         assert result.stderr == f"reading {profiled / 'old.zarr'}\n"
 
     def test_json_has_everything(self, profiled):
@@ -212,7 +212,7 @@ class TestProfile:
 class TestCompare:
     def test_text(self, profiled):
         result = call("compare", profiled / "old.zarr", profiled / "new.zarr")
-        assert "drift of columns 2 none, 1 large" in result.stdout
+        assert "column drift: 2 none, 1 large" in result.stdout
         assert result.stderr.startswith("reading ")
 
     def test_json_has_everything(self, profiled):

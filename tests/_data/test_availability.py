@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._data.compute import PATIENCE_S, find_shortage
+from dask_dml._data.compute import WORKER_WAIT_S, detect_shortage
 from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._engine.fault_events import KINDS
 
@@ -24,11 +24,11 @@ def worker(status="running", executing=0, memory=300_000_000):
     ids=["running", "one runs", "paused, with a task to finish"],
 )
 def test_a_worker_can_take_a_task(workers):
-    assert find_shortage(workers, "tcp://s") is None
+    assert detect_shortage(workers, "tcp://s") is None
 
 
 def test_a_cluster_without_workers_is_named():
-    missing = find_shortage({}, "tcp://s")
+    missing = detect_shortage({}, "tcp://s")
     assert missing is not None
     assert missing.reason == "the cluster at tcp://s has no workers"
     assert missing.kind in KINDS
@@ -36,7 +36,7 @@ def test_a_cluster_without_workers_is_named():
 
 def test_paused_workers_are_reported_with_the_memory_limit_they_need():
     workers = {"a": worker("paused"), "b": worker("paused", memory=200_000_000)}
-    missing = find_shortage(workers, "tcp://s", data_bytes=200_000_000)
+    missing = detect_shortage(workers, "tcp://s", data_bytes=200_000_000)
     assert missing is not None
     assert missing.kind in KINDS
     assert "all 2 workers" in missing.reason
@@ -45,4 +45,4 @@ def test_paused_workers_are_reported_with_the_memory_limit_they_need():
 
 
 def test_datasets_wait_for_workers_as_long_as_fits():
-    assert FaultPolicy().wait_for_workers_s == PATIENCE_S
+    assert FaultPolicy().wait_for_workers_s == WORKER_WAIT_S

@@ -14,11 +14,11 @@ from dask_dml._data.block_source import (
     ColumnLayout,
     DaskSource,
     dask_source,
-    find_continuations,
+    list_continuations,
     merge_column_blocks,
     read_ahead,
 )
-from dask_dml._data.chunking import FEWEST_PARTS
+from dask_dml._data.chunking import MIN_PARTS
 from dask_dml._matrix.operations import ColumnBlocks, empty_csr
 from dask_dml.errors import DataError
 
@@ -191,7 +191,7 @@ def test_large_chunks_are_several_blocks(rows, kind):
     source = dask_source(given, lazy(y), None if weight is None else lazy(weight), None)
     assert source.row_chunks == (*[5] * 8, *[5] * 3, *[4] * 5, *[7, 6, 6, 6])
     assert sum(source.block_nbytes) == pytest.approx(sum(source._chunk_nbytes))
-    assert max(source.block_nbytes) <= sum(source.block_nbytes) / FEWEST_PARTS
+    assert max(source.block_nbytes) <= sum(source.block_nbytes) / MIN_PARTS
     if kind == "csr":
         parts = [load().X for load in source.loaders()]
         np.testing.assert_array_equal(np.vstack([part.toarray() for part in parts]), X)
@@ -205,7 +205,7 @@ def test_what_is_split_does_not_depend_on_what_the_rows_are(rows):
     source = dask_source(lazy(X), lazy(y), None, None)
     persisted = dask_source(lazy(2 * X).persist(), lazy(y).persist(), None, None)
     assert persisted.row_chunks == source.row_chunks
-    assert find_continuations(source.loaders()) == set(range(20)) - {0, 8, 16}
+    assert list_continuations(source.loaders()) == set(range(20)) - {0, 8, 16}
 
 
 @pytest.mark.usefixtures("split")

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from dask_dml._data.chunking import (
     BLOCK_BYTES,
-    FEWEST_PARTS,
+    MIN_PARTS,
     PART_BYTES,
     SMALL_BLOCK_BYTES,
     BlockGrid,
@@ -111,7 +111,7 @@ def test_unknown_layout_is_refused() -> None:
 def test_large_chunks_are_split_into_as_few_equal_parts_as_share_evenly(given) -> None:
     rows = [n for n, _ in given]
     nbytes = [n * row_nbytes for n, row_nbytes in given]
-    limit = min(max(sum(nbytes) / FEWEST_PARTS + 1, SMALL_BLOCK_BYTES), PART_BYTES)
+    limit = min(max(sum(nbytes) / MIN_PARTS + 1, SMALL_BLOCK_BYTES), PART_BYTES)
     for n_rows, chunk_nbytes, parts in zip(rows, nbytes, split_rows(rows, nbytes), strict=True):
         assert sum(parts) == n_rows
         assert max(parts) - min(parts) <= 1

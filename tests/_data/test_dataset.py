@@ -131,7 +131,7 @@ def test_the_automatic_sample_is_small():
 def test_arrays_are_deterministic_lazy_and_one_task_a_chunk(flights):
     X, y = flights
     dataset = write_dataset(MemoryStore(), X, y.astype(str) == "late", chunks=(300, -1))
-    again = open_dataset(dataset._place.store)
+    again = open_dataset(dataset._location.store)
     assert dataset.X.name == again.X.name
     assert dataset.y.name == again.y.name
     assert dask.base.tokenize(dataset) == dask.base.tokenize(again)

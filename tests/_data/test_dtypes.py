@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._data.columns.parse_text import ISO, NumberForm
+from dask_dml._data.columns.parse_text import ISO, NumberFormat
 from dask_dml._data.dtypes import (
     ANY_FORM,
-    LEVEL,
+    CATEGORY,
     NUMBER,
     TIME,
+    category_name,
     kind_of,
-    level_name,
     plain_name,
     read_codes,
     read_floats,
@@ -81,11 +81,11 @@ def test_durations_are_seconds_and_other_text_is_missing():
 @pytest.mark.parametrize(
     ("names", "form", "numbers"),
     [
-        (["1.234", "7.256,05"], NumberForm(","), [1234, 7256.05]),
-        (["1.250 €", "950 €"], NumberForm(",", "€"), [1250, 950]),
-        (["$85,000", "-$950"], NumberForm(".", "$"), [85000, -950]),
-        (["1.234 kg", "0.512 kg"], NumberForm(".", "kg"), [1.234, 0.512]),
-        (["1 234 567,5", "12"], NumberForm(","), [1234567.5, 12]),
+        (["1.234", "7.256,05"], NumberFormat(","), [1234, 7256.05]),
+        (["1.250 €", "950 €"], NumberFormat(",", "€"), [1250, 950]),
+        (["$85,000", "-$950"], NumberFormat(".", "$"), [85000, -950]),
+        (["1.234 kg", "0.512 kg"], NumberFormat(".", "kg"), [1.234, 0.512]),
+        (["1 234 567,5", "12"], NumberFormat(","), [1234567.5, 12]),
         (["110 001", "560 001"], ANY_FORM, [110001, 560001]),
         (["1A", "40A"], ANY_FORM, [np.nan, np.nan]),
         (["1€50", "2€50"], ANY_FORM, [np.nan, np.nan]),
@@ -103,7 +103,7 @@ def test_a_comma_that_may_separate_thousands_is_read_only_if_the_column_tells_wh
     texts = ["5.769", "5,769", "0.769", "5,76", "5.769,00"]
     for column in (texts, pd.Series(texts)):
         for decimal, first in {"": [5.769, np.nan], ".": [5.769, 5769], ",": [5769, 5.769]}.items():
-            found = read_floats(column, NumberForm(decimal))
+            found = read_floats(column, NumberFormat(decimal))
             np.testing.assert_array_equal(found, [*first, 0.769, 5.76, 5769])
 
 
@@ -142,9 +142,9 @@ def test_times_are_those_of_the_zone():
         ([1, 2], NUMBER),
         ([True, False], NUMBER),
         ([1.5, None], NUMBER),
-        (pd.Categorical([1, 2]), LEVEL),
-        (["a", "b"], LEVEL),
-        (pd.Series([1, "a"], dtype=object), LEVEL),
+        (pd.Categorical([1, 2]), CATEGORY),
+        (["a", "b"], CATEGORY),
+        (pd.Series([1, "a"], dtype=object), CATEGORY),
         (pd.Series([Decimal(1)], dtype=object), NUMBER),
         (pd.Series([dt.date(1850, 1, 1)], dtype=object), TIME),
         (pd.to_datetime(["2024-01-01"]), TIME),
@@ -173,4 +173,4 @@ def test_the_type_of_a_column_says_how_it_is_read(values, kind):
     ],
 )
 def test_numbers_have_one_name(value, name):
-    assert plain_name(level_name(value)) == name or value == 1e300
+    assert plain_name(category_name(value)) == name or value == 1e300

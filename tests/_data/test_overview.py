@@ -14,9 +14,9 @@ from dask_dml._data.chunking import (
     BlockGrid,
     Overview,
     advise,
+    balanced_loads,
     block_sizes,
     choose_grid,
-    share_out,
 )
 from dask_dml._data.compute import THIS_PROCESS, Worker, current_workers, is_cluster
 
@@ -72,7 +72,7 @@ CASES = [
         "too large for workers .* chunks=",
     ),
     # Three blocks on two workers are 2 to 1, 1.33 of the mean. Five are 1.2, which is not above it.
-    (rows(*[100_000] * 3), fleet(2), "cannot be shared out evenly among 2 workers"),
+    (rows(*[100_000] * 3), fleet(2), "cannot be distributed evenly among 2 workers"),
     (rows(*[100_000] * 4), fleet(2), ""),
     (rows(*[100_000] * 5), fleet(2), ""),
     (rows(*[150_000] * 4), FOUR_THREADS, ""),
@@ -114,9 +114,9 @@ def test_uneven_bytes_of_sparse_rows():
     ("layout", "n", "p", "said"),
     [
         ("horizontal", 1_000, 2_000, ""),
-        ("horizontal", 1_000, 2_001, "layout='vertical' shares out the columns"),
+        ("horizontal", 1_000, 2_001, "layout='vertical' distributes the columns"),
         ("horizontal", 3_001, 3_001, ""),
-        ("horizontal", 3_000, 3_001, "layout='vertical' shares out the columns"),
+        ("horizontal", 3_000, 3_001, "layout='vertical' distributes the columns"),
         ("vertical", 20_000, 2_000, "layout='horizontal' is faster"),
         ("vertical", 20_010, 2_001, ""),
         ("vertical", 19_999, 2_000, ""),
@@ -131,7 +131,7 @@ def test_wide_and_narrow_data(layout, n, p, said):
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(1, 8))
 def test_shares_add_up_and_are_within_a_block_of_each_other(sizes, n_workers):
-    found = share_out(sizes, n_workers)
+    found = balanced_loads(sizes, n_workers)
     assert len(found) == n_workers
     assert sum(found) == sum(sizes)
     assert max(found) - min(found) <= max(sizes)

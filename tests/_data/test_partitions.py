@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 from dask.dataframe.io.parquet.arrow import ArrowDatasetEngine
 
-from dask_dml._data.partitions import settle
+from dask_dml._data.partitions import freeze_partitions
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
@@ -31,7 +31,7 @@ def list_partitions(column):
 def test_the_selection_of_columns_does_not_change_the_partitions(folder, options):
     frame = dd.read_parquet(folder, **options)
     assert frame["number"].optimize().npartitions < 8  # Dask fuses the reads
-    (settled,) = settle(frame)
+    (settled,) = freeze_partitions(frame)
     assert list_partitions(settled["number"]) == np.arange(400).reshape(8, 50).tolist()
     assert dask.config.get("optimization.tune.active", True)
 
@@ -39,7 +39,7 @@ def test_the_selection_of_columns_does_not_change_the_partitions(folder, options
 def test_a_filter_still_skips_files(folder):
     frame = dd.read_parquet(folder, filesystem="arrow")
     frame = frame[frame["part"] == 6]
-    X, y = settle(frame[["a", "b"]], frame["number"])
+    X, y = freeze_partitions(frame[["a", "b"]], frame["number"])
     assert X.optimize().npartitions == y.optimize().npartitions == 1
 
 

@@ -73,7 +73,7 @@ def test_writing_without_a_target_needs_ids(tmp_path, arguments, message):
 
 def test_ingest_needs_a_target_or_ids():
     with pytest.raises(
-        IngestError, match=r"target is needed: .*or, where another owner has it, ids"
+        IngestError, match=r"target is needed: .*or, where another party has it, ids"
     ):
         ingest(FRAME, MemoryStore(), drop=["id", "kind"])
 
@@ -97,4 +97,4 @@ def test_commands_work_without_a_target(tmp_path):
     assert facts["target"] is facts["classes"] is None
     done = run(main, ["fit", store, "--model", str(tmp_path / "m.zarr"), "--estimator", "ridge"])
     assert done.exit_code == 1
-    assert "open it together with the store of the target's owner" in done.stderr
+    assert "open it together with the store of the party that holds the target" in done.stderr

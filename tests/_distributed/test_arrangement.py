@@ -58,11 +58,11 @@ def test_columns_stay_apart_for_a_method_that_works_on_them(monkeypatch):
     source = dask_source(da.zeros((100, 6), chunks=(50, 3)), da.zeros(100, chunks=50), None, None)
     arranged, why = Runtime(client="local").arrange_columns(source, "", "solver='lbfgs'")
     assert arranged is source
-    assert why == "a grid of 2 x 2 blocks stays as it is, which solver='lbfgs' can do with"
+    assert why == "a grid of 2 x 2 blocks stays as it is, which solver='lbfgs' supports"
 
 
 def test_rows_too_large_for_a_worker_are_an_error_that_says_what_works():
-    with pytest.raises(IncompatibleError, match=r"4 GB where a worker has 2 GB.*repartition"):
+    with pytest.raises(IncompatibleError, match=r"4 GB and a worker has 2 GB.*repartition"):
         arrange(WIDE, Fleet(2, 2e9), "Ridge(solver='newton')")
 
 

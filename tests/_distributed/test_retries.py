@@ -434,7 +434,7 @@ def test_retries_are_limited_without_known_deaths(retries):
 
 def test_parts_of_a_training_are_repeated_whole_after_several_deaths():
     """Tried alone, one block would wait for the others and they for it."""
-    recovery = RoundRecovery(FaultPolicy(), [1.0] * 4, is_joint=True)
+    recovery = RoundRecovery(FaultPolicy(), [1.0] * 4, is_collective=True)
     recovery.start([("w0", (0, 1)), ("b", (2, 3))], 0.0)
     for number in range(5):
         recovery.record_death(f"w{number}", [(0, number)], 10.0 * number)

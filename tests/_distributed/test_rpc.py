@@ -12,7 +12,7 @@ from distributed import Status
 from distributed.protocol.pickle import dumps
 
 from dask_dml._data.block_source import WHOLE
-from dask_dml._distributed.rpc import BlockKeys, ResidentShards, RoundCall
+from dask_dml._distributed.rpc import BlockKeys, ResidentShards, RoundRequest
 from dask_dml._engine.data_summary import EncodedTarget
 from dask_dml._engine.query import Query, TreeSum
 from dask_dml._loss.losses import LogisticLoss
@@ -57,7 +57,7 @@ def shard(number, *blocks):
 
 
 def call(shards, query=None, limit_s=60.0):
-    return RoundCall(dumps(query or REQUEST), N_BLOCKS, limit_s, {}, dumps(shards))
+    return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, {}, dumps(shards))
 
 
 def expected(data, *blocks):
@@ -75,7 +75,7 @@ THREE_BLOCKS = [shard(0, 0, 1), shard(1, 2)]
 
 def answered(worker, *arguments, **options):
     """Return the answer to a call."""
-    return ResidentShards(worker).do(call(*arguments, **options))
+    return ResidentShards(worker).evaluate(call(*arguments, **options))
 
 
 def assert_nodes(answer, nodes):

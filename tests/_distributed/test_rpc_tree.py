@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._distributed import rpc as calls
-from dask_dml._distributed.rpc import STEP_S, Answer, RoundCall, add_answers, forward_call
+from dask_dml._distributed.rpc import (
+    STEP_S,
+    RoundRequest,
+    RPCResult,
+    forward_rpc,
+    merge_rpc_results,
+)
 from dask_dml._engine.query import TreeSum
 
 
@@ -28,24 +34,24 @@ class Fleet:
         return SimpleNamespace(dml_call=partial(self.take, worker))
 
     async def take(self, worker, call):
-        called = RoundCall(*call)
+        called = RoundRequest(*call)
         assert called.shards == worker.encode()
-        self.below[worker] = set(called.below)
+        self.below[worker] = set(called.subtree)
         if worker in self.dead:
             raise OSError(f"{worker} is gone")
         block = int(worker)
-        own = Answer([((0, block), self.values[block])], [(worker, block, 0.0, "")], [])
-        below = await forward_call(self, called)
-        return add_answers([own, *below], called.n_blocks)
+        own = RPCResult([((0, block), self.values[block])], [(worker, block, 0.0, "")], [])
+        below = await forward_rpc(self, called)
+        return merge_rpc_results([own, *below], called.n_blocks)
 
     def answer(self, fan_out):
         n_blocks = len(self.values)
         below = {str(block): b"%d" % block for block in range(n_blocks)}
-        call = RoundCall(b"", n_blocks, 1.0, below)
+        call = RoundRequest(b"", n_blocks, 1.0, below)
         with mock.patch.object(calls, "FAN_OUT", fan_out):
-            answers = asyncio.run(forward_call(self, call))
+            answers = asyncio.run(forward_rpc(self, call))
         assert len(answers) <= fan_out
-        return add_answers(answers, n_blocks)
+        return merge_rpc_results(answers, n_blocks)
 
 
 floats = st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=40)
@@ -92,11 +98,11 @@ async def hang(**message):
 
 @pytest.mark.parametrize(
     ("handler", "reason"),
-    [(refuse, "takes no calls"), (fail, "ZeroDivisionError"), (hang, "TimeoutError")],
+    [(refuse, "does not accept RPCs"), (fail, "ZeroDivisionError"), (hang, "TimeoutError")],
 )
 def test_the_reason_is_told_if_a_worker_does_nothing(handler, reason):
-    call = RoundCall(b"", 1, -STEP_S, {"0": b""})
-    (answer,) = asyncio.run(forward_call(lambda _: SimpleNamespace(dml_call=handler), call))
+    call = RoundRequest(b"", 1, -STEP_S, {"0": b""})
+    (answer,) = asyncio.run(forward_rpc(lambda _: SimpleNamespace(dml_call=handler), call))
     assert answer.done == []
     ((worker, found),) = answer.undone
     assert worker == "0"

@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from dask_dml._asynchronous.transport.message import decode, encode
-from dask_dml._distributed.rpc import Answer
-from dask_dml._distributed.shared_memory import Mailbox, Sender
+from dask_dml._distributed.rpc import RPCResult
+from dask_dml._distributed.shared_memory import Mailbox, MailboxWriter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others always use the socket")
 
@@ -22,10 +22,10 @@ def send(mailbox, value, address=None, size=100_001, sender=None):
     lent = mailbox.lend()
     arrays = [np.full(size, value, np.uint8), np.full(size, value, np.float64)]
     frame = encode(
-        (sender or Sender()).deliver(address or lent, Answer(arrays, [], []).to_message())
+        (sender or MailboxWriter()).deliver(address or lent, RPCResult(arrays, [], []).to_message())
     )
     received = decode(frame)
-    found = Answer.from_message(mailbox.take(received) if lent else received).nodes
+    found = RPCResult.from_message(mailbox.take(received) if lent else received).nodes
     assert all(map(np.array_equal, found, arrays))
     assert all(each.flags.aligned and each.flags.writeable for each in found)
     return found, len(frame)
@@ -45,7 +45,7 @@ def test_an_answer_is_not_overwritten_while_a_part_of_it_is_in_use():
 
 
 def test_a_worker_answers_into_the_mailbox_that_the_call_names():
-    one, other, sender = Mailbox(), Mailbox(), Sender()
+    one, other, sender = Mailbox(), Mailbox(), MailboxWriter()
     for value, mailbox in enumerate([one, one, other, one]):
         assert send(mailbox, value, sender=sender)[1] < 1_000
 
@@ -79,7 +79,7 @@ def test_a_mailbox_leaves_no_file_open():
 
 
 def test_a_worker_lets_go_of_a_mailbox_when_the_connection_ends():
-    mailbox, sender = Mailbox(), Sender()
+    mailbox, sender = Mailbox(), MailboxWriter()
     send(mailbox, 1)
     before = psutil.Process().num_fds()
     with ThreadPoolExecutor(1) as connection:

@@ -23,7 +23,7 @@ def fleet(monkeypatch):
         worker_registry, "fetch_workers", lambda _: {f"tcp://{name}:1": running for name in answers}
     )
     monkeypatch.setattr(worker_registry, "in_loop", lambda _, worker: answers[worker[6:-2]])
-    monkeypatch.setattr(WorkerRegistry, "_ask_version", lambda _, worker: worker)
+    monkeypatch.setattr(WorkerRegistry, "_fetch_version", lambda _, worker: worker)
     answers["a"].set_result(__version__)
     return answers
 

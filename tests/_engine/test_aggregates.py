@@ -80,5 +80,5 @@ ROUTES = {
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_what_needs_single_rows_is_refused(parties, route):
-    with pytest.raises(IncompatibleError, match="their owner"):
+    with pytest.raises(IncompatibleError, match="their part"):
         ROUTES[route](parties)

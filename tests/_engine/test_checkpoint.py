@@ -18,7 +18,7 @@ from sklearn.exceptions import ConvergenceWarning
 import dask_dml as dml
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._data.zarr.locations import find_place
+from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml.errors import (
@@ -126,7 +126,7 @@ def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
         # One more survey, and one more evaluation to see that it is the same data; but where the
         # survey is all that was evaluated.
         last = expected.history_["what"].iloc[number]
-        spent = 1 if "from the survey" in last else 2
+        spent = 1 if "from the data summary" in last else 2
         if name == "least squares" and number == n_rounds - 1:
             # Without a penalty the last round's Hessian is for inference, and is not kept.
             spent += 1
@@ -179,10 +179,12 @@ def test_several_interruptions_of_one_fit(tmp_path):
 
 @pytest.mark.parametrize("is_sampled", [True, False])
 def test_a_sample_is_solved_only_once(is_sampled, tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml.linear_model._base.sample_share", lambda *_: 0.5)
-    monkeypatch.setattr("dask_dml.linear_model._fit._ROWS_A_TERM", 10)
+    monkeypatch.setattr("dask_dml.linear_model._base.choose_sample_fraction", lambda *_: 0.5)
+    monkeypatch.setattr("dask_dml.linear_model._fit._MIN_ROWS_PER_TERM", 10)
     expected = LogisticRegression(runtime=LOCAL).fit(X, TWO)
-    assert expected.history_.attrs["why"].endswith("50 % of them are solved first, in this process")
+    assert expected.history_.attrs["why"].endswith(
+        "50 % of the rows are solved first, in this process"
+    )
     n_sampled = sum("50 % of the rows" in what for what in expected.history_["what"])
     assert 2 < n_sampled < len(expected.history_) - 2
     number = 1 if is_sampled else n_sampled + 1
@@ -259,7 +261,7 @@ def begun(tmp_path):
 def test_other_arguments_are_refused_by_name(begun, arguments, said, monkeypatch):
     # Before anything is read.
     monkeypatch.setattr("dask_dml._base.runtime.Runtime.executor", None)
-    with pytest.raises(IncompatibleError, match="another place, or remove") as raised:
+    with pytest.raises(IncompatibleError, match="another location, or remove") as raised:
         LogisticRegression(**{**begun, **arguments}).fit(X, TWO, WEIGHT)
     assert said in str(raised.value)
     assert str(begun["checkpoint"]) in str(raised.value)
@@ -290,7 +292,7 @@ def nudged(values):
     ],
 )
 def test_other_data_is_refused_by_name(begun, data, said):
-    with pytest.raises(IncompatibleError, match="another place, or remove") as raised:
+    with pytest.raises(IncompatibleError, match="another location, or remove") as raised:
         LogisticRegression(**begun).fit(*data)
     assert said in str(raised.value)
     # The checkpoint is still there for the right data.
@@ -333,7 +335,7 @@ def test_another_version_is_refused_by_name(tmp_path):
     arguments = {"runtime": LOCAL, "checkpoint": tmp_path}
     interrupt(LogisticRegression(**arguments), 0, X, TWO)
     rewrite(tmp_path, {"version": "0.0.1"})
-    with pytest.raises(StoreVersionError, match="go on with that version") as raised:
+    with pytest.raises(StoreVersionError, match="resume with that version") as raised:
         LogisticRegression(**arguments).fit(X, TWO)
     assert "dask_dml 0.0.1" in str(raised.value)
     assert dml.__version__ in str(raised.value)
@@ -342,7 +344,7 @@ def test_another_version_is_refused_by_name(tmp_path):
 def test_a_newer_store_format_is_refused_and_not_passed_over(tmp_path):
     arguments = {"runtime": LOCAL, "checkpoint": tmp_path}
     interrupt(LogisticRegression(**arguments), 0, X, TWO)
-    place = find_place(tmp_path / "round-000001")
+    place = resolve_location(tmp_path / "round-000001")
     write_manifest(place.store, read_manifest(place) | {"format": 99})
     with pytest.raises(StoreFormatError, match="format 99"):
         LogisticRegression(**arguments).fit(X, TWO)
@@ -417,7 +419,7 @@ def damage(path, how):
         content[len(content) // 2] ^= 1
         chunk.write_bytes(content)
     elif how == "half written":
-        write_manifest(find_place(path).store, {"format": FORMAT, "state": "writing"})
+        write_manifest(resolve_location(path).store, {"format": FORMAT, "state": "writing"})
     elif how == "no manifest":
         (path / "zarr.json").unlink()
     elif how == "empty metadata":
@@ -446,7 +448,7 @@ def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path, how, caplo
     assert_same_fit(resumed, expected)
     evidence = resumed.faults_["evidence"].iloc[0]
     assert "round-000004" in evidence
-    assert "passed over, since incomplete: round-000005" in evidence
+    assert "skipped as incomplete: round-000005" in evidence
     n_rounds = len(expected.history_)
     assert names(tmp_path) == [f"round-{n:06d}" for n in (n_rounds - 1, n_rounds)]
 
@@ -532,7 +534,7 @@ def test_an_error_of_the_fit_says_where_its_checkpoint_is(tmp_path):
     raised = interrupt(model, 3, X, TWO, error=error)
     assert str(raised).startswith("round 3 of run r could not be finished. Its state after 4")
     assert str(tmp_path / "round-000004") in str(raised)
-    assert "the same call goes on from there" in str(raised)
+    assert "the same call resumes from there" in str(raised)
     assert (raised.run, raised.round, raised.blocks, raised.worker) == ("r", 3, (1, 2), "tcp://w")
     assert names(tmp_path) == ["round-000004"]
 

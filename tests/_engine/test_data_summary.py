@@ -8,14 +8,14 @@ import scipy.sparse
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._engine.data_summary import Survey, TargetEncoder, TargetKind, survey_block
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind, summarize_block
 from dask_dml.errors import DataError
 
 NAMES = ("distance", "speed", "delay")
 
 
 def survey(X, y, sample_weight=None, kind=TargetKind.CLASSES, block=0):
-    return survey_block(kind, NAMES, block, X, y, sample_weight)
+    return summarize_block(kind, NAMES, block, X, y, sample_weight)
 
 
 def rows(n=5000, dtype=np.float64, seed=0):
@@ -199,9 +199,9 @@ def test_an_empty_block_changes_nothing():
         assert same(total, whole)
 
 
-def same(a: Survey, b: Survey) -> bool:
+def same(a: DataSummary, b: DataSummary) -> bool:
     # These are kept block by block, so they tell how rows were cut.
-    summed = set(Survey.__dataclass_fields__) - {"class_runs", "row_chunks"}
+    summed = set(DataSummary.__dataclass_fields__) - {"class_runs", "row_chunks"}
     return all(np.array_equal(getattr(a, name), getattr(b, name)) for name in summed)
 
 

@@ -10,7 +10,12 @@ import scipy.sparse
 from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
-from dask_dml._engine.data_summary import SurveyQuery, TargetEncoder, TargetKind, survey_block
+from dask_dml._engine.data_summary import (
+    DataSummaryQuery,
+    TargetEncoder,
+    TargetKind,
+    summarize_block,
+)
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum
@@ -43,7 +48,7 @@ def source(chunks=CHUNKS, sparse=False, weighted=True):
 
 
 ENCODER = TargetEncoder(np.array(["no", "yes"]), np.array([1.0, 2.0]))
-SURVEY = SurveyQuery(TargetKind.CLASSES, NAMES)
+SURVEY = DataSummaryQuery(TargetKind.CLASSES, NAMES)
 REQUEST = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.4]]), np.zeros(P), 2)
 
 
@@ -52,7 +57,7 @@ def by_hand(given, request=REQUEST):
     surveys, sums = TreeSum(len(CHUNKS)), TreeSum(len(CHUNKS))
     for number, load in enumerate(given.loaders()):
         block = load()
-        surveys.add((0, number), survey_block(TargetKind.CLASSES, NAMES, number, *block))
+        surveys.add((0, number), summarize_block(TargetKind.CLASSES, NAMES, number, *block))
         target, weight, _ = ENCODER.encode(block.y, block.sample_weight)
         sums.add((0, number), block_statistics(request, block.X, target, weight))
     return surveys.value, sums.value
@@ -150,7 +155,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
     executor = LocalExecutor(given)
     try:
         with np.errstate(over="ignore"):
-            survey = executor.ask(SurveyQuery(TargetKind.NUMBERS, ("a",)))
+            survey = executor.ask(DataSummaryQuery(TargetKind.NUMBERS, ("a",)))
             executor.derive(TargetEncoder())
             problem = Problem(SquaredLoss(), L2Penalty(1.0), 1e50, survey.total, True)
             run = RunSpec("r7", "newton", "SquaredLoss", 2, 1, 1, 5, 1e-8)

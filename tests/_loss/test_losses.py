@@ -30,7 +30,7 @@ def targets_of(loss, rng, n):
 
 def second_derivative(terms, row):
     """The K x K matrix of one row, diag(d) - u u^T."""
-    matrix = np.diag(terms.curvature[row])
+    matrix = np.diag(terms.hessian[row])
     if terms.coupling is not None:
         matrix = matrix - np.outer(terms.coupling[row], terms.coupling[row])
     return matrix
@@ -42,14 +42,14 @@ def test_residual_is_the_derivative_of_the_loss(loss, data):
     scores = data.draw(scores_of(loss, st.floats(-15, 15)))
     target = targets_of(loss, np.random.default_rng(data.draw(st.integers(0, 99))), len(scores))
     terms = evaluate(loss, scores.copy(), target, 1)
-    assert terms.curvature is None
+    assert terms.hessian is None
     assert terms.coupling is None
     h = 1e-5
     for k in range(loss.n_outputs):
         step = np.zeros_like(scores)
         step[:, k] = h
         up, down = (evaluate(loss, scores + s, target, 1).loss for s in (step, -step))
-        np.testing.assert_allclose((up - down) / (2 * h), terms.residual[:, k], atol=2e-8)
+        np.testing.assert_allclose((up - down) / (2 * h), terms.gradient[:, k], atol=2e-8)
 
 
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
@@ -58,20 +58,20 @@ def test_second_derivative_is_that_of_the_residual_and_is_within_its_bound(loss,
     scores = data.draw(scores_of(loss, st.floats(-15, 15)))
     target = targets_of(loss, np.random.default_rng(data.draw(st.integers(0, 99))), len(scores))
     terms = evaluate(loss, scores.copy(), target, 2)
-    np.testing.assert_array_equal(terms.residual, evaluate(loss, scores.copy(), target, 1).residual)
+    np.testing.assert_array_equal(terms.gradient, evaluate(loss, scores.copy(), target, 1).gradient)
     h = 1e-5
     numeric = np.empty((len(scores), loss.n_outputs, loss.n_outputs))
     for k in range(loss.n_outputs):
         step = np.zeros_like(scores)
         step[:, k] = h
-        up, down = (evaluate(loss, scores + s, target, 1).residual for s in (step, -step))
+        up, down = (evaluate(loss, scores + s, target, 1).gradient for s in (step, -step))
         numeric[:, :, k] = (up - down) / (2 * h)
     for row in range(len(scores)):
         matrix = second_derivative(terms, row)
         np.testing.assert_allclose(matrix, numeric[row], atol=1e-9)
         eigenvalues = np.linalg.eigvalsh(matrix)
         assert eigenvalues[0] >= -1e-15
-        assert eigenvalues[-1] <= loss.curvature_bound + 1e-15
+        assert eigenvalues[-1] <= loss.hessian_bound + 1e-15
 
 
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
@@ -83,8 +83,8 @@ def test_the_loss_is_finite_and_convex_for_scores_of_any_size(loss, data):
     at_a, at_b, between = (evaluate(loss, s, target, 2) for s in (a, b, 0.5 * (a + b)))
     for terms in (at_a, at_b, between):
         assert np.all(np.isfinite(terms.loss))
-        assert np.all(np.isfinite(terms.residual))
-        assert np.all(terms.curvature >= 0.0)
+        assert np.all(np.isfinite(terms.gradient))
+        assert np.all(terms.hessian >= 0.0)
         assert np.all(terms.loss >= 0.0)
     mean = 0.5 * (at_a.loss + at_b.loss)
     assert np.all(between.loss <= mean + 1e-12 * (1.0 + mean))
@@ -101,7 +101,7 @@ def test_log_loss_keeps_its_digits_for_scores_of_any_size(scores, label):
     probability_of_wrong = np.where(right, np.exp(-wide), 1.0) / (1.0 + np.exp(-wide))
     sign = 1.0 if label == 0 else -1.0
     np.testing.assert_allclose(
-        terms.residual[:, 0], sign * probability_of_wrong.astype(float), rtol=1e-14, atol=TINY
+        terms.gradient[:, 0], sign * probability_of_wrong.astype(float), rtol=1e-14, atol=TINY
     )
 
 
@@ -121,7 +121,7 @@ def test_multinomial_loss_is_that_of_the_softmax_and_keeps_its_digits(scores, ta
     top = wide.max(axis=1, keepdims=True)
     miss = np.exp(others - top).sum(axis=1) / np.exp(wide - top).sum(axis=1)
     np.testing.assert_allclose(
-        -terms.residual[rows, target], miss.astype(float), rtol=1e-13, atol=TINY
+        -terms.gradient[rows, target], miss.astype(float), rtol=1e-13, atol=TINY
     )
 
 
@@ -133,12 +133,12 @@ def test_third_derivative_is_bounded_by_the_self_concordance(loss, data):
     u, v = (data.draw(arrays(np.float64, K, elements=st.floats(-1, 1))) for _ in "uv")
     target = np.zeros(1, dtype=np.int32)
 
-    def curvature(t):
+    def hessian(t):
         return u @ second_derivative(evaluate(loss, z + t * v, target, 2), 0) @ u
 
     h = 1e-4
-    third = (curvature(h) - curvature(-h)) / (2 * h)
-    bound = loss.self_concordance * np.linalg.norm(v) * curvature(0.0)
+    third = (hessian(h) - hessian(-h)) / (2 * h)
+    bound = loss.self_concordance * np.linalg.norm(v) * hessian(0.0)
     assert abs(third) <= bound * (1 + 1e-6) + 1e-9
 
 
@@ -160,5 +160,5 @@ def test_the_best_constant_minimises_the_loss_without_features(loss):
     found = minimize(objective, np.zeros(loss.n_outputs), method="BFGS", tol=1e-9)
     assert objective(best) <= found.fun + 1e-9
     step = np.full(n, 1.0)[:, None] * best
-    gradient = weight @ evaluate(loss, step, target, 1).residual
+    gradient = weight @ evaluate(loss, step, target, 1).gradient
     np.testing.assert_allclose(gradient, 0.0, atol=1e-10)

@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from dask_dml._matrix.buffer_pool import SpareMemory
+from dask_dml._matrix.buffer_pool import BufferPool
 
 
 def test_memory_is_used_again_only_when_nothing_refers_to_it():
-    spare = SpareMemory()
+    spare = BufferPool()
     first = spare.empty((3, 5), np.int32)
     first[:] = 7
     part = first[1:, 2]

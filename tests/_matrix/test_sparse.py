@@ -11,7 +11,7 @@ from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 from support.queries import survey_rows
 
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetKind, survey_block
+from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetKind, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -22,7 +22,7 @@ from dask_dml._loss.losses import (
 )
 from dask_dml.errors import DataError
 from dask_dml.linear_model._objective.block_sums import block_statistics
-from dask_dml.linear_model._objective.folds import Accuracy, HeldOutRequest
+from dask_dml.linear_model._objective.folds import Accuracy, ValidationRequest
 from dask_dml.linear_model._objective.request import Request
 
 LOSSES = [
@@ -135,7 +135,7 @@ def test_held_out_rows_are_scored_like_dense_ones(loss, monkeypatch):
     X, y, weight = make_block(700, 12)
     dense, target = X.toarray(), target_of(loss, y)
     theta = 0.3 * np.random.default_rng(0).normal(size=(2, 4, loss.n_outputs, 13))
-    asked = HeldOutRequest(Accuracy(), theta, np.full(12, 0.3))
+    asked = ValidationRequest(Accuracy(), theta, np.full(12, 0.3))
     held_out = HeldOut(np.arange(700) % 2, weight)
     expected = asked.evaluate(EncodedBlock(dense, target, None, held_out))
     monkeypatch.setattr(scipy.sparse.csr_array, "toarray", None)
@@ -210,8 +210,8 @@ def test_a_wide_block_never_becomes_dense(loss, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "place", "value", "said"),
     [
-        ("indices", 3, 9, "column numbers from 0 to 9, where 0 to 3 are"),
-        ("indices", 3, -1, "column numbers from -1"),
+        ("indices", 3, 9, "column indices from 0 to 9, expected 0 to 3"),
+        ("indices", 3, -1, "column indices from -1"),
         ("indptr", 2, 900, "row pointers that decrease"),
         ("indptr", -1, 10**6, "row pointers from 0 to 1000000"),
     ],
@@ -220,4 +220,4 @@ def test_a_damaged_matrix_is_refused_by_the_survey(name, place, value, said):
     X, y, _ = make_block(50, 4)
     getattr(X, name)[place] = value
     with pytest.raises(DataError, match=f"X of block 3 is not a valid CSR matrix: .*{said}"):
-        survey_block(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)
+        summarize_block(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)

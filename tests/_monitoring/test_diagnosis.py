@@ -71,7 +71,7 @@ def test_stochastic_steps_that_are_too_long_are_named(seed):
 
 def test_a_regressor_whose_steps_are_too_long_warns():
     X = np.random.default_rng(0).normal(size=(200, 2)) * [1.0, 1e6]
-    with pytest.warns(ConvergenceWarning, match=r"steps that are too long.* Scale the columns"):
+    with pytest.warns(ConvergenceWarning, match=r"steps that are too long.* Scale the features"):
         SGDRegressor().fit(X, X[:, 0])
 
 

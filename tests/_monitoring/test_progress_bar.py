@@ -73,7 +73,7 @@ def test_trees_are_counted_and_held_out_rows_may_end_them_early(shown, rows):
     HistGradientBoostingClassifier(max_iter=4, early_stopping=True).fit(*rows)
     text = shown()
     assert {"25%", "50%", "75%", "100%"} <= set(re.findall(r"\d+%", text))
-    assert re.search(r"round 2, objective 0\.\d+, 0\.\d+ on held-out rows", text)
+    assert re.search(r"round 2, objective 0\.\d+, 0\.\d+ on the validation set", text)
     assert "all rounds done" in text
 
 

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from dask_dml._utils.threads import HelperThreads, stay_awake, take_share
+from dask_dml._utils.threads import HelperThreads, pin_to_cores, spin_wait
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
 
@@ -29,7 +29,7 @@ def find_share(*shares):
     """Return the cores of a thread that has answered some calls."""
     with ThreadPoolExecutor(1) as thread:
         for share in shares:
-            thread.submit(take_share, *share).result()
+            thread.submit(pin_to_cores, *share).result()
         return thread.submit(os.sched_getaffinity, 0).result()
 
 
@@ -51,10 +51,10 @@ def test_cores_are_not_shared_out_under_a_quota(everywhere, monkeypatch):
 def test_staying_awake_ends_by_itself_and_leaves_the_message_unread(everywhere):
     own, other = socket.socketpair()
     with own, other, ThreadPoolExecutor(1) as thread:
-        thread.submit(take_share, 0, 2).result()
-        thread.submit(stay_awake, own).result()
+        thread.submit(pin_to_cores, 0, 2).result()
+        thread.submit(spin_wait, own).result()
         other.sendall(b"call")
-        thread.submit(stay_awake, own).result()
+        thread.submit(spin_wait, own).result()
         assert own.recv(10) == b"call"
 
 

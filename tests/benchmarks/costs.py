@@ -23,7 +23,7 @@ from scipy.special import expit, log1p
 from threadpoolctl import threadpool_limits
 from works import cluster, persisted_rows
 
-from dask_dml._asynchronous.transport.factory import open_wire
+from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._data.block_source import dask_source
@@ -275,7 +275,7 @@ def bench_wires(scale: float) -> Part:
                 target=_add_pushes, args=(transport, url, there)
             )
             server.start()
-            wire = open_wire(transport, "127.0.0.1", lambda message: message, url=url)
+            wire = open_transport(transport, "127.0.0.1", lambda message: message, url=url)
             address, times_us = here.recv(), []
             for step in range(n_calls):
                 start_s = time.perf_counter()
@@ -305,7 +305,7 @@ def _add_pushes(transport: str, url: str, pipe: Any) -> None:
         np.add(total, message.arrays["gradient"], out=total)
         return Message("pull", {}, {"total": total})
 
-    wire = open_wire(transport, "127.0.0.1", add, url=url)
+    wire = open_transport(transport, "127.0.0.1", add, url=url)
     pipe.send(wire.address)
     pipe.recv()
     wire.close()

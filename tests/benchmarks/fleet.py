@@ -95,6 +95,6 @@ async def watching_share(n_workers: int, length_s: float) -> tuple[float, float]
         share = (time.process_time() - cpu_s) / length_s
         beats.cancel()
         monitor.dml_unwatch("run")
-        monitor._leave()
+        monitor._uninstall()
         monitor._helpers.stop()
     return share, await empty_loop_share(length_s)

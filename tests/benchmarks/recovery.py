@@ -23,7 +23,7 @@ from growth import in_turns
 from works import cluster, persisted_rows
 
 import dask_dml as dml
-from dask_dml._asynchronous.membership import Directory
+from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._data.compute import fetch_workers
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
@@ -110,13 +110,13 @@ def pause_s(client: Client, data: Any, name: str) -> float:
     """Longest time without an update after the parameter server's host got a signal."""
     client.run(note_updates)
     pids, hosts, sent_s = client.run(os.getpid), [], []
-    handle = Directory.handle
+    handle = Rendezvous.handle
 
     def strike() -> None:
         sent_s.append(time.time())
         os.kill(pids[hosts[0]], signal.Signals[name])
 
-    def handle_and_strike(directory: Directory, message: Any) -> Any:
+    def handle_and_strike(directory: Rendezvous, message: Any) -> Any:
         answer = handle(directory, message)
         if message.kind == "join":
             hosts.append(message.values["worker"])
@@ -124,12 +124,12 @@ def pause_s(client: Client, data: Any, name: str) -> float:
                 threading.Timer(0.5, strike).start()
         return answer
 
-    Directory.handle = handle_and_strike  # type: ignore[method-assign]
+    Rendezvous.handle = handle_and_strike  # type: ignore[method-assign]
     try:
         runtime = dml.Runtime(client, consistency="async")
         SGDClassifier("log_loss", max_iter=100, tol=None, runtime=runtime).fit(*data)
     finally:
-        Directory.handle = handle  # type: ignore[method-assign]
+        Rendezvous.handle = handle  # type: ignore[method-assign]
     others = [worker for worker in pids if worker != hosts[0]]
     noted = client.run(noted_updates, workers=others, on_error="ignore").values()
     times = sorted(s for each in noted for s in each if s > sent_s[0])

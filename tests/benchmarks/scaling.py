@@ -22,10 +22,10 @@ from figures import Figure, Part
 
 from dask_dml._distributed.rpc import (
     FAN_OUT,
-    Answer,
-    RoundCall,
-    add_answers,
-    forward_call,
+    RoundRequest,
+    RPCResult,
+    forward_rpc,
+    merge_rpc_results,
 )
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.linear_model._objective.block_sums import Statistics
@@ -44,11 +44,11 @@ def run_workers(addresses: Any) -> None:
     sums = Statistics(8, 1.0, np.ones((1, N_COLUMNS + 1)), None)
 
     async def start(number: int) -> Server:
-        async def call(call: tuple[Any, ...]) -> Answer:
-            called = RoundCall(*call)
-            own = Answer([((0, number), sums)], [(server.address, number, 0.0, "")], [])
-            below = await forward_call(server.rpc, called)
-            return (add_answers([own, *below], called.n_blocks) if below else own).packed
+        async def call(call: tuple[Any, ...]) -> RPCResult:
+            called = RoundRequest(*call)
+            own = RPCResult([((0, number), sums)], [(server.address, number, 0.0, "")], [])
+            below = await forward_rpc(server.rpc, called)
+            return (merge_rpc_results([own, *below], called.n_blocks) if below else own).packed
 
         server = Server({"dml_call": call})
         await server.listen("tcp://127.0.0.1:0")
@@ -68,13 +68,13 @@ async def round_times(workers: list[str]) -> list[float]:
     pool = await ConnectionPool(limit=2 * N_WORKERS, deserialize=False)
     request = Request(LogisticLoss(), np.zeros((1, N_COLUMNS + 1)), np.zeros(N_COLUMNS), 1)
     shards = {worker: bytes(_SHARDS_BYTES) for worker in workers}
-    call = RoundCall(dumps(request), N_WORKERS, 600.0, shards)
+    call = RoundRequest(dumps(request), N_WORKERS, 600.0, shards)
     times = []
     for _ in range(N_ROUNDS + 1):
         start_s = time.process_time()
-        answers = await forward_call(pool, call)
+        answers = await forward_rpc(pool, call)
         times.append(time.process_time() - start_s)
-        answer = add_answers(answers, N_WORKERS)
+        answer = merge_rpc_results(answers, N_WORKERS)
         assert len(answer.done) == N_WORKERS, answer.undone
     await pool.close()
     return times[1:]  # the first round opens the connections

@@ -42,7 +42,7 @@ def test_the_encoded_table_has_numbers_and_codes():
     assert numbers.shape == (30_000, 14)
     assert np.abs(numbers.mean(axis=0)).max() < 1.0
     assert np.all((numbers.std(axis=0) > 0.2) & (numbers.std(axis=0) < 2.0))
-    assert all(block.find_defect() == "" for block in blocks)
+    assert all(block.describe_defect() == "" for block in blocks)
     np.testing.assert_array_equal(
         np.concatenate(targets), orders(30_000).compute()["returned"].to_numpy()
     )

@@ -84,7 +84,7 @@ def test_tabular_is_a_problem_for_trees_with_categories():
     assert X.shape[1] == 28
     assert np.isnan(X).any(axis=0).sum() == 4
     codes = X[:, -5:]
-    for column, n_levels in zip(codes.T, synthetic.TABULAR_LEVELS, strict=True):
+    for column, n_levels in zip(codes.T, synthetic.TABULAR_CARDINALITIES, strict=True):
         found = np.unique(column[~np.isnan(column)])
         assert 0.9 * n_levels < len(found) <= n_levels
         assert set(found) <= set(range(n_levels))

@@ -195,7 +195,7 @@ def test_constant_columns_are_in_no_component():
     found = PCA().fit(X)
     assert found.explained_variance_[-1] < 1e-25
     np.testing.assert_allclose(np.abs(found.components_[:, 2]), [0.0, 0.0, 0.0, 1.0], atol=1e-12)
-    with pytest.raises(IncompatibleError, match="no likelihood, as rows do not vary"):
+    with pytest.raises(IncompatibleError, match="no likelihood, as the data has zero variance"):
         found.score(X)
     assert (PCA().fit(np.ones((3, 2))).explained_variance_ratio_ == 0.0).all()
 
@@ -205,14 +205,14 @@ def test_constant_columns_are_in_no_component():
 def test_a_warning_names_the_rank_if_it_is_too_low(kind, n_columns):
     rng = np.random.default_rng(6)
     X = rng.normal(size=(60, 3)) @ rng.normal(size=(3, n_columns))
-    with pytest.warns(UserWarning, match=r"\(n_components=5\) .* give n_components=3"):
+    with pytest.warns(UserWarning, match=r"\(n_components=5\) .* set n_components=3"):
         found = kind(5).fit(X)
     np.testing.assert_allclose(found.components_ @ found.components_.T, np.eye(5), atol=1e-9)
     kind(3).fit(X)
 
 
 def test_fewer_rows_than_singular_vectors_give_fewer(rows):
-    with pytest.warns(UserWarning, match="give n_components=3"):
+    with pytest.warns(UserWarning, match="set n_components=3"):
         assert TruncatedSVD(5).fit(rows[:3]).transform(rows).shape == (2_000, 3)
 
 
@@ -222,8 +222,8 @@ def test_fewer_rows_than_singular_vectors_give_fewer(rows):
         (PCA(13), 50, DataError, r"n_components=13 is larger than .*n_features\)=12"),
         (IncrementalPCA(6), 5, DataError, r"n_components=6 is larger than .*n_features\)=5"),
         (PCA("mle"), 5, DataError, "only supported if n_samples >= n_features"),
-        (PCA(), 1, DataError, "at least 2 rows to vary, found n_samples=1"),
-        (PCA(1.5), 50, ValueError, r"PCA\(n_components=...\) must be an integer >= 0, a share"),
+        (PCA(), 1, DataError, "at least 2 samples, found n_samples=1"),
+        (PCA(1.5), 50, ValueError, r"PCA\(n_components=...\) must be an integer >= 0, a fraction"),
         (PCA(-1), 50, ValueError, "got -1"),
         (PCA(svd_solver="best"), 50, IncompatibleError, r"svd_solver=...\) must be 'auto'"),
         (TruncatedSVD(13), 50, DataError, r"n_components\(13\) must be <= n_features\(12\)"),
@@ -242,12 +242,12 @@ def test_odd_rows_are_named(rows, wide):
         model.fit(odd)
     with pytest.raises(DataError, match="NaN or infinity in 'c', first at row 7"):
         PCA(2).fit(odd.fillna(0.0)).transform(odd)
-    with pytest.raises(DataError, match="X has 3 columns, and PCA has 2 components"):
+    with pytest.raises(DataError, match="X has 3 columns, but PCA has 2 components"):
         PCA(2).fit(rows).inverse_transform(rows[:, :3])
-    with pytest.raises(IncompatibleError, match="has 2 components of earlier rows"):
+    with pytest.raises(IncompatibleError, match="has 2 components from earlier batches"):
         IncrementalPCA(2).fit(rows).set_params(n_components=3).partial_fit(rows)
     lazy = da.zeros((5_000, 2_500), chunks=(1_000, 2_500))
-    with pytest.raises(IncompatibleError, match="would need 2,500 directions of 2,500 columns"):
+    with pytest.raises(IncompatibleError, match="would need 2,500 components of 2,500 features"):
         PCA().fit(lazy)
 
 

@@ -79,7 +79,9 @@ def test_other_columns_at_prediction_are_named(make, convert):
 @pytest.mark.parametrize("n_levels", [70_000, pytest.param(1_000_000, marks=pytest.mark.slow)])
 def test_too_many_levels_are_refused(make, convert, n_levels):
     frame = pd.DataFrame({"id": pd.Categorical(np.arange(n_levels).astype(str))})
-    with pytest.raises(DataError, match=f"'id' has {n_levels:,} categories.*: join rare ones"):
+    with pytest.raises(
+        DataError, match=f"'id' has {n_levels:,} categories.*: merge rare categories"
+    ):
         make().fit(convert(frame), convert(pd.Series(np.arange(n_levels) % 2)))
 
 

@@ -133,7 +133,7 @@ def test_columns_are_those_of_the_fit(shops):
             model.predict(other)
     with pytest.raises(DataError, match=r"X has 1 features, but .* is expecting 2"):
         model.predict(np.zeros((10, 1)))
-    with pytest.raises(DataError, match="give a DataFrame"):
+    with pytest.raises(DataError, match="pass a DataFrame"):
         model.predict(da.zeros((10, 2)))
     with pytest.raises(ValueError, match="'country'"):
         HistGradientBoostingClassifier(categorical_features=["country"]).fit(X, y)
@@ -195,5 +195,5 @@ def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
 def test_codes_in_place_of_categories_are_refused(stored_shops):
     table, _ = stored_shops
     model = HistGradientBoostingRegressor(max_iter=2).fit(table[["x", "shop"]], table["y"])
-    with pytest.raises(DataError, match="give the categories themselves, and not their codes"):
+    with pytest.raises(DataError, match="pass the categories themselves, not their codes"):
         model.predict(table[["x"]].assign(shop=table["shop"].cat.codes))

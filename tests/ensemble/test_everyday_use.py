@@ -79,7 +79,7 @@ def test_each_row_is_predicted_by_trees_that_have_not_seen_it(rows, table):
 
 
 def test_cross_val_predict_needs_each_row_in_one_test_set(table):
-    with pytest.raises(ValueError, match=r"cross_val_predict\(cv=\.\.\.\) must have each row"):
+    with pytest.raises(ValueError, match=r"cross_val_predict\(cv=\.\.\.\) must put each sample"):
         cross_val_predict(make_trees(), *table, cv=sklearn.model_selection.ShuffleSplit(2))
 
 
@@ -119,7 +119,7 @@ def test_raw_rows_for_the_last_step_of_a_pipeline_are_refused_with_the_remedy(ta
         with pytest.raises(DataError, match=r"(?s)unseen.*- kind\n.*takes model\[:-1\]\.transform"):
             use(X)
     held_out = {"X_val": X, "y_val": y}
-    with pytest.raises(DataError, match=r"(?s)X_val does not fit .*transform_input=\['X_val'\]"):
+    with pytest.raises(DataError, match=r"(?s)X_val does not match X.*transform_input=\['X_val'\]"):
         model.fit(X, y, **{f"histgradientboostingclassifier__{k}": v for k, v in held_out.items()})
     with sklearn.config_context(enable_metadata_routing=True):
         trees = make_trees(early_stopping=True).set_fit_request(X_val=True, y_val=True)

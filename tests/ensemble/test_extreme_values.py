@@ -11,7 +11,11 @@ from support.bits import same_bits
 
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
 from dask_dml.ensemble import _grower as growing
-from dask_dml.ensemble._kernels.histograms import Scale, add_histograms, pack
+from dask_dml.ensemble._kernels.histograms import (
+    GradientScale,
+    build_histograms,
+    quantize_gradients,
+)
 from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)
@@ -26,14 +30,14 @@ def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
     derivatives = np.full((n_rows, 2), [-0.01, 1.0 if is_whole else 0.3], np.float32)
     derivatives[:n_large] = -5e6, large_curvature
     sizes = np.abs(derivatives.astype(float))
-    scale = Scale.choose(sizes.max(axis=0), sizes.sum(axis=0), (0.0, float(not is_whole)))
+    scale = GradientScale.choose(sizes.max(axis=0), sizes.sum(axis=0), (0.0, float(not is_whole)))
     memory, bins = derivatives.view(np.int32).ravel(), np.zeros((n_rows, 1), np.uint8)
-    pack(memory, 0, 0, *scale)
+    quantize_gradients(memory, 0, 0, *scale)
     order, spans = np.arange(n_rows, dtype=np.int32), np.array([[[0, n_rows], [n_rows, n_rows]]])
     block = [n_rows, *(each.ctypes.data for each in (bins, memory, order, spans)), 0, 0, 0]
     sums = np.zeros((1, 3, 1), np.int32)
     offsets = np.array([0, 1])
-    add_histograms(np.array([block]), 1, 1, scale.curvature_bits, offsets[:1], offsets, sums)
+    build_histograms(np.array([block]), 1, 1, scale.hessian_bits, offsets[:1], offsets, sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows
@@ -66,7 +70,7 @@ def test_a_block_with_other_columns_than_it_said_is_refused():
 
 def test_nodes_are_counted_in_turns_if_their_sums_are_large(monkeypatch):
     expected = RandomForestRegressor(2).fit(X[:300], Y[:300])
-    monkeypatch.setattr(growing, "_COUNTED_BYTES", 100_000)
+    monkeypatch.setattr(growing, "_MAX_HISTOGRAM_BYTES", 100_000)
     found = RandomForestRegressor(2).fit(X[:300], Y[:300])
     assert same_bits(found._ensemble.trees, expected._ensemble.trees)
     monkeypatch.setattr(growing, "free_memory_bytes", lambda: 1_000_000)

@@ -13,7 +13,7 @@ from sklearn.metrics import log_loss, mean_squared_error, recall_score
 from dask_dml._base.runtime import Runtime
 from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor
 from dask_dml.ensemble import _forest as forests
-from dask_dml.ensemble._block_state import GrowingRows
+from dask_dml.ensemble._block_state import TreeBlockState
 from dask_dml.errors import IncompatibleError
 
 
@@ -63,13 +63,13 @@ def test_forest_does_not_depend_on_blocks_and_lost_rows(monkeypatch):
     expected = get_bits(RandomForestRegressor(**settings).fit(X, y))
     # All trees grow one after the other, on rows that forget what they have kept.
     monkeypatch.setattr(forests, "_GROWING_BYTES", 1)
-    start = GrowingRows.start
+    start = TreeBlockState.start
 
     def start_anew(rows, bins, query):
-        GrowingRows.__init__(rows, rows._encoded, rows._first, rows._is_held_out)
+        TreeBlockState.__init__(rows, rows._encoded, rows._first, rows._is_validation)
         return start(rows, bins, query)
 
-    monkeypatch.setattr(GrowingRows, "start", start_anew)
+    monkeypatch.setattr(TreeBlockState, "start", start_anew)
     lazy = (da.from_array(each, chunks=(400, *each.shape[1:])) for each in (X, y))
     found = get_bits(RandomForestRegressor(**settings, runtime=Runtime(client="local")).fit(*lazy))
     assert found[:-1] == expected[:-1]

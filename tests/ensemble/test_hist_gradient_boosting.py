@@ -186,7 +186,7 @@ SMALL = np.arange(12.0).reshape(6, 2)
         ({}, list("abcdef"), "use a classifier"),
         ({"monotonic_cst": [1]}, range(6), "monotonic_cst has shape"),
         ({"monotonic_cst": {"a": 1}}, range(6), "not fitted on data with feature names"),
-        ({"interaction_cst": [{0, 9}]}, range(6), "column numbers from 0 to 1"),
+        ({"interaction_cst": [{0, 9}]}, range(6), "feature indices from 0 to 1"),
         ({"interaction_cst": [0, 1]}, range(6), "a list of groups"),
         ({"scoring": "r2"}, range(6), "use scoring='loss'"),
         ({"max_bins": 256}, range(6), "from 2 to 255"),

@@ -13,22 +13,28 @@ from support.bits import same_bits
 
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
-from dask_dml.ensemble._block_state import ROWS, BehindError, CountNodes, GrowingRows, StartTrees
+from dask_dml.ensemble._block_state import (
+    BLOCK_STATE,
+    BuildHistograms,
+    StaleBlockError,
+    StartTrees,
+    TreeBlockState,
+)
 from dask_dml.ensemble._predictor import Trees
 
 
 def forget(block):
     """The block as it is made again after its worker was lost."""
-    kind, arguments, _ = block.kept[ROWS].__reduce__()
-    return block._replace(kept={**block.kept, ROWS: kind(*arguments)})
+    kind, arguments, _ = block.kept[BLOCK_STATE].__reduce__()
+    return block._replace(kept={**block.kept, BLOCK_STATE: kind(*arguments)})
 
 
 def move(block):
     """The block as another worker gets it, or as it is read back from disk."""
     buffers = []
-    sent = pickle.dumps(block.kept[ROWS], 5, buffer_callback=buffers.append)
+    sent = pickle.dumps(block.kept[BLOCK_STATE], 5, buffer_callback=buffers.append)
     rows = pickle.loads(sent, buffers=map(bytes, buffers))  # noqa: S301
-    return block._replace(kept={**block.kept, ROWS: rows})
+    return block._replace(kept={**block.kept, BLOCK_STATE: rows})
 
 
 MODELS = {
@@ -48,7 +54,7 @@ def fit(request):
     queries, blocks, ask = [], [], LocalExecutor.ask
 
     def record(executor, query, *number):
-        if isinstance(query, StartTrees | CountNodes):
+        if isinstance(query, StartTrees | BuildHistograms):
             queries.append(query)
             blocks.append(executor._blocks[1])
         return ask(executor, query, *number)
@@ -63,16 +69,16 @@ def fit(request):
 
 def test_a_block_that_knows_the_last_query_needs_no_more_than_the_news(fit):
     block, (first, *others) = forget(fit.block), fit.queries
-    found = [first(block), *(query.brief(block) for query in others)]
+    found = [first(block), *(query.delta(block) for query in others)]
     assert all(map(same_bits, found, fit.answers))
-    assert sum(each.brief.nbytes for each in others) < 0.5 * sum(each.nbytes for each in others)
+    assert sum(each.delta.nbytes for each in others) < 0.5 * sum(each.nbytes for each in others)
 
 
 def ask(block, query, is_brief):
     """Ask as a cluster does: briefly at first, and then with all trees so far."""
     try:
-        return (query.brief if is_brief else query)(block)
-    except BehindError:
+        return (query.delta if is_brief else query)(block)
+    except StaleBlockError:
         return query(block)
 
 
@@ -111,7 +117,7 @@ def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, mon
 
 @pytest.mark.parametrize(
     ("owner", "name", "n_calls"),
-    [(GrowingRows, "_add_leaves", 2), (GrowingRows, "_locate", 5), (np, "empty", 2)],
+    [(TreeBlockState, "_add_leaves", 2), (TreeBlockState, "_locate", 5), (np, "empty", 2)],
 )
 def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch, owner, name, n_calls):
     block, function, calls = forget(fit.block), getattr(owner, name), []

@@ -62,7 +62,7 @@ def test_rows_of_owners_are_refused_before_any_is_read(tmp_path):
         dml.write_dataset(tmp_path / owner, X, CLASS)
     stores = [tmp_path / owner for owner in owners]
     owned = dml.open_dataset(stores, join="rows", owners=owners)
-    with pytest.raises(IncompatibleError, match="'north', 'south' may not be brought together"):
+    with pytest.raises(IncompatibleError, match="'north', 'south' may not be pooled"):
         HistGradientBoostingClassifier().fit(owned)
 
 

@@ -30,7 +30,7 @@ def ensemble(request):
     return model.fit(*draw_rows(12_000, 0))._ensemble
 
 
-def find_bins(binner, row):
+def map_to_bins(binner, row):
     """Return the bins of a row, one column after the other."""
     for c, column in enumerate(binner.columns):
         edges = binner.edges[binner.starts[c] : binner.starts[c + 1]]
@@ -44,7 +44,7 @@ def find_bins(binner, row):
 def walk(ensemble, row):
     """Send a row down each tree."""
     trees, (score,) = ensemble.trees, ensemble.baseline
-    bins = list(find_bins(ensemble.binner, row))
+    bins = list(map_to_bins(ensemble.binner, row))
     for node, _ in trees.roots:
         while trees.children[node] != node:
             b = bins[trees.columns[node]]
@@ -61,13 +61,15 @@ def test_predictions_are_those_of_a_walk_from_node_to_node(ensemble):
     trees = ensemble.trees
     used = trees.columns[trees.children != np.arange(len(trees.children))]
     assert set(used) == {0, 1, 2, 3}
-    np.testing.assert_array_equal(ensemble.score(X)[:, 0], [walk(ensemble, row) for row in X])
+    np.testing.assert_array_equal(ensemble.raw_predict(X)[:, 0], [walk(ensemble, row) for row in X])
 
 
 def test_predictions_do_not_depend_on_the_rows_beside_them(ensemble):
     X, _ = draw_rows(9_000, 2)
     parts = np.split(X, [1, 3, 40, 1_064, 3_000])
-    alone = np.concatenate([ensemble.score(part) for part in parts])
-    np.testing.assert_array_equal(ensemble.score(X), alone)
+    alone = np.concatenate([ensemble.raw_predict(part) for part in parts])
+    np.testing.assert_array_equal(ensemble.raw_predict(X), alone)
     single = X.astype(np.float32)
-    np.testing.assert_array_equal(ensemble.score(single), ensemble.score(single.astype(np.float64)))
+    np.testing.assert_array_equal(
+        ensemble.raw_predict(single), ensemble.raw_predict(single.astype(np.float64))
+    )

@@ -176,7 +176,7 @@ def test_representations_escape_names(tmp_path, old, new):
     after = dml.write_dataset(tmp_path / "b.zarr", new, y[:1_000])
     found = dml.compare(before, after)
     text, page = repr(found), found._repr_html_()
-    assert f"{after.url} beside {before.url}: drift of columns 2 none, 1 large" in text
+    assert f"{after.url} compared with {before.url}, column drift: 2 none, 1 large" in text
     assert "target" in text
     for tag in ("<b>", "<i>"):
         assert tag in text

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 import scipy.stats
 
-from dask_dml._matrix.statistics import column_statistics, indicators
+from dask_dml._matrix.statistics import column_statistics, indicator_statistics
 from dask_dml.inspection._profile import (
     SIGNIFICANCE,
     mean_difference,
-    share_difference,
+    proportion_difference,
     stability_index,
 )
 
@@ -20,9 +20,9 @@ from dask_dml.inspection._profile import (
 def test_the_p_value_of_a_share_is_not_below_the_exact_binomial_one(share, n):
     most = 10**9  # rows of a group so large that its share is practically known
     k = np.arange(n + 1)
-    found = share_difference(
-        indicators(np.full(n + 1, int(share * most)), np.full(n + 1, most)),
-        indicators(k, np.full(n + 1, n)),
+    found = proportion_difference(
+        indicator_statistics(np.full(n + 1, int(share * most)), np.full(n + 1, most)),
+        indicator_statistics(k, np.full(n + 1, n)),
     )
     far = np.abs(k / n - share)
     pmf = scipy.stats.binom.pmf(k, n, share)

@@ -248,7 +248,7 @@ class TestOutliers:
             [1, "missing", "x2", 0.5, 0.0],
         ]
         assert found["effect"].tolist() == pytest.approx([np.pi, np.pi / 2])
-        assert found["words"][1] == "block 1: 50.0% of x2 is missing, and 0.0% in the rest"
+        assert found["words"][1] == "block 1: 50.0% of x2 is missing, versus 0.0% in the rest"
 
     def test_blocks_with_other_classes_are_named(self, rows, tmp_path):
         y = np.random.default_rng(6).choice(["a", "b", "c"], 2_000)
@@ -258,7 +258,7 @@ class TestOutliers:
         assert set(zip(found["block"], found["what"], found["name"], strict=True)) == {
             (0, "class", label) for label in "abc"
         }
-        assert found["words"][0].startswith("block 0: 100.0% of the rows are a, and ")
+        assert found["words"][0].startswith("block 0: 100.0% of the rows are a, versus ")
 
     def test_only_one_of_two_classes_is_named(self, rows, tmp_path):
         ds = dml.write_dataset(tmp_path / "d.zarr", rows, np.arange(2_000) < 200, chunks=200)
@@ -312,7 +312,7 @@ def test_representations_escape_names(tmp_path):
     ds = dml.write_dataset(tmp_path / "<u>d.zarr", X, y, chunks=100)
     found = dml.profile(ds)
     text, page = repr(found), found._repr_html_()
-    assert "400 rows x 2 columns in 4 rows of blocks" in text
+    assert "400 rows x 2 columns in 4 row blocks" in text
     assert "block 0: the mean of <b>x</b> is" in text
     for tag in ("<b>", "<i>", "<u>"):
         assert tag in text
@@ -369,7 +369,7 @@ class TestOwners:
 
     def test_joined_stores_are_refused_by_name(self, stores):
         joined = dml.open_dataset(list(stores), join="id")
-        with pytest.raises(IncompatibleError, match="each of 'bank', 'shop' where it is"):
+        with pytest.raises(IncompatibleError, match="each of 'bank', 'shop' locally"):
             dml.profile(joined)
         assert dml.profile(joined.owners[0].dataset).n_rows == N_ROWS
 

@@ -8,7 +8,7 @@ import pytest
 import scipy.sparse
 
 from dask_dml._data.block_statistics import RANKS, summarise
-from dask_dml._matrix.statistics import find_quantiles
+from dask_dml._matrix.statistics import compute_quantiles
 
 
 def rank_errors(X: np.ndarray, chunks: int) -> np.ndarray:
@@ -46,6 +46,6 @@ def test_zeros_that_are_not_stored_count():
     X.data[::5] = np.nan
     X = X[:, [0, 1, 2, 3, 3, 4, 5, 6, 7]]
     for part in (X, X[:0], X[:1]):
-        expected = find_quantiles(part.toarray(), RANKS)
-        np.testing.assert_array_equal(find_quantiles(part, RANKS).values, expected.values)
-        np.testing.assert_array_equal(find_quantiles(part, RANKS).n_values, expected.n_values)
+        expected = compute_quantiles(part.toarray(), RANKS)
+        np.testing.assert_array_equal(compute_quantiles(part, RANKS).values, expected.values)
+        np.testing.assert_array_equal(compute_quantiles(part, RANKS).n_values, expected.n_values)

@@ -82,7 +82,8 @@ def test_it_says_how_good_the_model_is_beside_a_constant(model, table, report, t
     assert metrics["log loss"][0] == pytest.approx(known["log_loss"])
     assert metrics["log loss"][1] == pytest.approx(log_loss(table["late"], np.full(N, share)))
     assert (tmp_path / "report.html").stat().st_size < 100_000
-    assert f"right for {100 * known['accuracy']:.1f} % of 3,000 test rows" in results["summary"]
+    sentence = f"accuracy is {100 * known['accuracy']:.1f} % on a test set of 3,000 rows"
+    assert sentence in results["summary"]
 
 
 def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, table, report):
@@ -95,7 +96,7 @@ def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, t
     by_name = dict(zip(country["at"], np.ravel(country["means"]), strict=True))
     assert by_name["FR"] > by_name["NL"] + 0.1
     assert 0.0 < np.max(km["errors"]) < 0.1
-    assert "6 fits" in drivers["spread"]
+    assert "6 bootstrap fits" in drivers["spread"]
 
 
 def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
@@ -199,7 +200,7 @@ def test_three_classes_have_a_confusion_matrix(table, report):
 
 
 def test_the_target_is_needed_with_rows(model, table, tmp_path):
-    with pytest.raises(DataError, match="needs the target of X: give y as well, or leave out X"):
+    with pytest.raises(DataError, match="needs the target of X: pass y as well, or omit X"):
         dml.write_report(model, tmp_path / "report.html", table)
     assert not [*tmp_path.iterdir()]
 
@@ -274,7 +275,7 @@ def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
         results = report(model, rows, y.to_numpy())["results"]
         assert results["unknown"] == [["FR", (y == "FR").sum()]]
         assert (results["rows"], results["missing"]) == ((y != "FR").sum(), 0)
-    with pytest.raises(DataError, match=r"y holds \[0, 1\].*Leave out the rows of other classes"):
+    with pytest.raises(DataError, match=r"y contains \[0, 1\].*Drop the samples of other classes"):
         report(model, X, table["late"])
 
 

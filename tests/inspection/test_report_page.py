@@ -71,7 +71,7 @@ def test_costs_choose_the_threshold(reports):
         row = page.locator("tr", has_text="cheapest")
         thresholds = []
         for cost in ("1", "20"):
-            page.get_by_label("a miss costs").fill(cost)
+            page.get_by_label("a false negative costs").fill(cost)
             thresholds.append(float(row.locator("td").nth(1).inner_text()))
         assert thresholds[1] < thresholds[0]
 
@@ -94,6 +94,8 @@ def test_the_page_tells_what_its_figures_leave_out(tmp_path):
     with open_page() as page:
         page.goto(path.as_uri())
         text = page.locator("main").inner_text()
-    assert "gives every row the same prediction: the mean of the test rows" in text
-    assert "Not shown: 38 columns of no greater importance. Not measured: the 2 columns" in text
+    assert "gives every row the same prediction: the mean of the test set" in text
+    assert (
+        "Not shown: 38 features of equal or lower importance. Not measured: the 2 features" in text
+    )
     assert "use the sample weights" in text

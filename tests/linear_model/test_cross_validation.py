@@ -233,9 +233,9 @@ def test_too_many_coefficients_are_refused_with_what_would_work():
         ({"Cs": 0}, ValueError, "at least 1 value"),
         ({"Cs": [1.0, -1.0]}, ValueError, "must be positive, found -1.0"),
         ({"Cs": []}, ValueError, "list of numbers"),
-        ({"scoring": "max_error"}, ValueError, "all folds can share a pass"),
-        ({"scoring": pd.NA}, ValueError, "all folds can share a pass"),
-        ({"scoring": np.zeros(2)}, ValueError, "all folds can share a pass"),
+        ({"scoring": "max_error"}, ValueError, "for all folds in one pass"),
+        ({"scoring": pd.NA}, ValueError, "for all folds in one pass"),
+        ({"scoring": np.zeros(2)}, ValueError, "for all folds in one pass"),
         ({"l1_ratios": (0.5, 1.5)}, ValueError, r"l1_ratios=.*at most 1, found 1\.5"),
         ({"l1_ratios": (-0.5,)}, ValueError, r"l1_ratios=.*at least 0, found -0\.5"),
         ({"l1_ratios": (np.nan,)}, ValueError, "l1_ratios=.*found nan"),
@@ -308,7 +308,7 @@ def test_ridge_without_penalty_takes_part_in_folds_and_not_where_each_row_is_lef
     assert (mine.alpha_, mine.best_score_) == (other.alpha_, pytest.approx(other.best_score_))
     with pytest.raises(ValueError, match="every value must be positive"):
         RidgeCV(alphas=[0.0, 1.0]).fit(X, y)
-    with pytest.raises(ValueError, match="all folds can share a pass"):
+    with pytest.raises(ValueError, match="for all folds in one pass"):
         RidgeCV(scoring="max_error").fit(X, y)
 
 

@@ -27,6 +27,6 @@ def test_a_column_that_tells_the_classes_apart_is_named(n_partitions):
     if n_partitions:
         table, y = (dd.from_pandas(each, npartitions=n_partitions) for each in (table, y))
     model = make_pipeline(TableVectorizer(), LogisticRegression(C=100.0))
-    with pytest.warns(UserWarning, match="'refunded', 'refund' alone can tell the classes apart"):
+    with pytest.warns(UserWarning, match="'refunded', 'refund' alone can separate the classes"):
         model.fit(table, y)
     model.fit(table[["amount"]], y)

@@ -454,8 +454,8 @@ def test_invalid_arguments_are_refused(make, arguments, message):
         (HuberRegressor, {"solver": "lbfgs"}, "scale"),
         (QuantileRegressor, {"solver": "lbfgs"}, "kink"),
         (TweedieRegressor, {"power": 0.5}, "no such distribution"),
-        (TweedieRegressor, {"power": 3.0, "solver": "newton"}, "need not be convex"),
-        (TweedieRegressor, {"link": "identity", "power": 1.5, "solver": "gd"}, "not be convex"),
+        (TweedieRegressor, {"power": 3.0, "solver": "newton"}, "may be non-convex"),
+        (TweedieRegressor, {"link": "identity", "power": 1.5, "solver": "gd"}, "be non-convex"),
     ],
 )
 def test_incompatible_arguments_are_refused_before_data_is_read(make, arguments, message):

@@ -10,15 +10,15 @@ from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from support.queries import survey_rows
 
 import dask_dml as dml
-from dask_dml._engine.data_summary import Survey, TargetEncoder, TargetKind
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind
 from dask_dml._engine.query import RoundResult, TreeSum
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._fit import (
+    choose_sample_fraction,
     is_worth_solving,
     open_sample,
-    sample_share,
     solve_sample,
 )
 from dask_dml.linear_model._objective.block_sums import block_statistics
@@ -35,7 +35,7 @@ def higgs():
     return X.compute(scheduler="threads"), y.compute(scheduler="threads")
 
 
-def surveyed(X, y, share, weight=None) -> Survey:
+def surveyed(X, y, share, weight=None) -> DataSummary:
     total = TreeSum(4)
     for block, rows in enumerate(np.array_split(np.arange(len(X)), 4)):
         w = None if weight is None else weight[rows]
@@ -67,7 +67,9 @@ def evaluated(problem, point, X, y):
     ],
 )
 def test_the_sample_has_a_share_of_the_rows_that_pays_off(n_rows, n_columns, drawn):
-    assert sample_share(n_rows, n_columns, 4.0 * n_columns) * n_rows == pytest.approx(drawn)
+    assert choose_sample_fraction(n_rows, n_columns, 4.0 * n_columns) * n_rows == pytest.approx(
+        drawn
+    )
 
 
 def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
@@ -104,7 +106,7 @@ def test_sums_over_the_sample_estimate_those_over_all_rows(higgs):
     request = problem.request(Ask(problem.start(), 2))
     with open_sample(TargetEncoder(survey.classes), survey) as sample:
         some = problem.evaluation(problem.start(), sample.executor.ask(request).total)
-        assert sample.share == SHARE
+        assert sample.fraction == SHARE
     sums = block_statistics(request, X, y.astype(np.int32), None)
     whole = problem.evaluation(problem.start(), sums)
     assert some.value == pytest.approx(whole.value, rel=0.02)
@@ -138,7 +140,7 @@ def test_a_fit_on_many_rows_starts_from_its_sample_and_counts_it(higgs):
     assert 2 <= n_rounds <= 4
     assert what[n_sampled:] == ["gradient"] * (n_rounds - 1) + ["gradient and Hessian"]
     assert what[n_sampled - 1].startswith("gradient and Hessian of 3.1")
-    assert model.history_.attrs["why"].endswith("% of them are solved first, in this process")
+    assert model.history_.attrs["why"].endswith("% of the rows are solved first, in this process")
     assert model.n_passes_ == pytest.approx(1.0 + n_rounds + SHARE * n_sampled, abs=1e-3)
     assert model.history_["passes"].iloc[-1] == model.n_passes_
 

@@ -122,7 +122,7 @@ def test_many_blocks_give_an_objective_no_worse_than_scikit_learns(loss, order):
     fits = [theirs(**rule, random_state=seed).fit(X, y) for seed in range(4)]
     assert objective(found, X, y) <= np.mean([objective(fit, X, y) for fit in fits])
     assert len(found.history_) == found.n_iter_ == 20
-    assert ("unlike targets" in found.history_.attrs["why"]) == (order != "random")
+    assert ("different target distributions" in found.history_.attrs["why"]) == (order != "random")
 
 
 def test_every_kind_of_input_gives_the_same_model(tmp_path):

@@ -209,12 +209,12 @@ def test_answers_are_those_of_the_model(tmp_path):
     model = FixedThresholdClassifier(GaussianNB(), threshold=0.1).fit(X, y)
     assert metrics.evaluate(model, X, y)["accuracy"] == pytest.approx(model.score(X, y))
     dml.write_report(model, tmp_path / "report.html", X, y)
-    assert f"right for {100 * model.score(X, y):.1f} %" in (tmp_path / "report.html").read_text()
+    assert f"accuracy is {100 * model.score(X, y):.1f} %" in (tmp_path / "report.html").read_text()
 
 
 def test_models_without_predictions_to_measure_are_refused():
     X, y = np.arange(20.0)[:, None], np.zeros(20)
     with pytest.raises(IncompatibleError, match="neither a classifier nor a regressor"):
         metrics.evaluate(KMeans(2).fit(X), X, y)
-    with pytest.raises(DataError, match="fit it on rows of at least two classes"):
+    with pytest.raises(DataError, match="fit it on samples of at least two classes"):
         metrics.evaluate(GaussianNB().fit(X, y), X, y)

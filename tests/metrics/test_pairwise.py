@@ -51,7 +51,7 @@ def test_sparse_rows_are_compared():
 
 
 def test_variances_of_all_rows_have_to_be_given():
-    with pytest.raises(IncompatibleError, match="give V="):
+    with pytest.raises(IncompatibleError, match="pass V="):
         metrics.pairwise_distances(X_BLOCKS, Y, metric="seuclidean")
     V = X.var(axis=0)
     found = metrics.pairwise_distances(X_BLOCKS, Y, metric="seuclidean", V=V)
@@ -65,7 +65,7 @@ def test_the_nearest_points_are_found(points):
     for lazy, plain in zip(found, expected, strict=True):
         assert lazy.dtype == plain.dtype
         np.testing.assert_allclose(lazy, plain)
-    with pytest.raises(IncompatibleError, match="exchange X and Y"):
+    with pytest.raises(IncompatibleError, match="swap X and Y"):
         metrics.pairwise_distances_argmin_min(X_BLOCKS, Y, axis=0)
 
 

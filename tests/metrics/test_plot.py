@@ -46,13 +46,13 @@ def test_rounds_on_a_sample_have_a_line_of_their_own(ax):
     whole, sampled = ax.lines
     assert whole.get_xydata().tolist() == [[2, 3]]
     assert sampled.get_xydata().tolist() == [[0, 9], [1, 4]]
-    assert sampled.get_label() == "on a sample of the rows"
+    assert sampled.get_label() == "on a subsample"
 
 
 def test_faults_are_marked_where_they_were_noticed(ax):
     plot_history(HISTORY, FAULTS, ax)
     assert [line.get_xdata()[0] for line in ax.lines[1:]] == [1, 2]
-    assert texts(ax) == ["1 worker lost\n8 blocks made again\n+0.45 s", "1 worker joined"]
+    assert texts(ax) == ["1 worker lost\n8 blocks recomputed\n+0.45 s", "1 worker joined"]
 
 
 def test_no_faults_leave_no_mark(ax):

@@ -110,5 +110,5 @@ def test_the_r2_of_a_constant_is_nan():
 
 @pytest.mark.parametrize(("classes", "y"), [([0, 1], [0, 2]), ([1, 2], [0, 1])])
 def test_a_label_that_the_model_does_not_know_is_named(classes, y):
-    with pytest.raises(DataError, match=r"y holds \[(2|0)\], which the model does not know"):
+    with pytest.raises(DataError, match=r"y contains \[(2|0)\], which the model does not know"):
         classification_metrics(np.array(classes), np.array(y), np.zeros(2))

@@ -125,9 +125,9 @@ def test_a_comparison_is_drawn(orders):
     ax = plot_comparison(found)
     (drawn,) = ax.containers
     np.testing.assert_allclose(drawn.lines[0].get_xdata().astype(float), found["r2"])
-    assert ax.get_xlabel() == "r2 (more is better)"
+    assert ax.get_xlabel() == "r2 (higher is better)"
     assert [text.get_text().split("\n")[0] for text in ax.get_yticklabels()] == ["strong", "weak"]
-    assert plot_comparison(found, "rmse_behind").get_xlabel() == "rmse behind (less is better)"
+    assert plot_comparison(found, "rmse_behind").get_xlabel() == "rmse behind (lower is better)"
 
 
 @pytest.mark.filterwarnings("ignore:The least populated class")
@@ -135,7 +135,7 @@ def test_a_class_of_one_row_does_not_count():
     X = np.arange(100.0)[:, None] % 10
     y = np.where(X[:, 0] > 4, "high", "low").astype(object)
     y[0] = "odd"
-    with pytest.warns(UserWarning, match=r"do not count: 1 of \['odd'\]"):
+    with pytest.warns(UserWarning, match=r"are ignored: 1 of \['odd'\]"):
         found = dml.compare_models({"linear": LogisticRegression()}, X, y)
     assert found["accuracy"]["linear"] == 1.0
 

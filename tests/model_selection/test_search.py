@@ -76,7 +76,7 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     X, y = rows
     n_loaded = []
     if not is_in_memory:
-        monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
+        monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
         monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
         read = keeping._read
         monkeypatch.setattr(keeping, "_read", lambda path: n_loaded.append(1) or read(path))
@@ -118,8 +118,8 @@ def test_only_known_steps_are_fitted_once_for_each_fold(rows, monkeypatch, is_su
     class Subclass(StandardScaler):
         pass
 
-    fitted, learn = [], StandardScaler._fit_stand_in
-    monkeypatch.setattr(StandardScaler, "_fit_stand_in", lambda *a: fitted.append(1) or learn(*a))
+    fitted, learn = [], StandardScaler._fit_surrogate
+    monkeypatch.setattr(StandardScaler, "_fit_surrogate", lambda *a: fitted.append(1) or learn(*a))
     grid = {"gaussiannb__var_smoothing": [1e-9, 10.0]}
     pipeline = make_pipeline(Subclass() if is_subclass else StandardScaler(), GaussianNB())
     source, n_fits = Source(rows[0]), (4 if is_subclass else 2) + 1
@@ -213,8 +213,10 @@ def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
 
 def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_path, monkeypatch):
     X, y = rows
-    written, write = [], keeping.Results.write
-    monkeypatch.setattr(keeping.Results, "write", lambda *args: written.append(1) or write(*args))
+    written, write = [], keeping.ResultStore.write
+    monkeypatch.setattr(
+        keeping.ResultStore, "write", lambda *args: written.append(1) or write(*args)
+    )
 
     def count(X, grid, model=None):
         written.clear()

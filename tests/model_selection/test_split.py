@@ -193,7 +193,9 @@ def test_a_model_is_fitted_to_a_split_frame(orders):
 
 def test_what_does_not_go_together_is_refused(orders):
     lazy = dd.from_pandas(orders, npartitions=4)
-    with pytest.raises(IncompatibleError, match=r"stratify=\.\.\. and time=\.\.\. exclude"):
+    with pytest.raises(
+        IncompatibleError, match=r"stratify=\.\.\. and time=\.\.\. are mutually exclusive"
+    ):
         train_test_split(orders, stratify="returned", time="at")
     with pytest.raises(DataError, match=r"'customers'.*there is no such column.*'customer'"):
         train_test_split(lazy, groups="customers")

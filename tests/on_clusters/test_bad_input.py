@@ -55,7 +55,7 @@ def test_a_corrupt_chunk_is_named(client, problem, tmp_path, monkeypatch, reside
     store = tmp_path / "rows.zarr"
     dataset = dml.write_dataset(store, problem.X, problem.two, chunks=(128, 6))
     if not resident:
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     (chunk,) = (path for path in store.rglob("*") if path.as_posix().endswith("X/c/5/0"))
     content = bytearray(chunk.read_bytes())
     content[len(content) // 2] ^= 1
@@ -180,7 +180,7 @@ def test_an_exception_in_a_block(client, problem):
         return block
 
     X = problem.lazy(problem.X).map_blocks(broken, dtype=float, meta=np.empty((0, 0)))
-    with pytest.raises(FitError, match=r"survey of run .*ZeroDivisionError: broken sensor") as got:
+    with pytest.raises(FitError, match=r"summary of run .*ZeroDivisionError: broken sensor") as got:
         LogisticRegression().fit(X, problem.lazy(problem.two))
     error = got.value
     assert error.round == -1
@@ -190,7 +190,7 @@ def test_an_exception_in_a_block(client, problem):
 
 
 def test_an_exception_in_a_later_round(client, problem, descent, on_round, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     gone = ClusterEvent(f"gone-{uuid.uuid4()}", client)
     name = gone.name
 

@@ -72,6 +72,6 @@ def test_trees_have_the_same_bits_while_workers_are_killed_and_stopped(client, r
 
 @pytest.mark.usefixtures("client")
 def test_rows_that_do_not_fit_into_memory_are_refused(rows, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
-    with pytest.raises(IncompatibleError, match="more than there is room for: add workers"):
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
+    with pytest.raises(IncompatibleError, match="more than is available: add workers"):
         fit(rows)

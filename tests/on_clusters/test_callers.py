@@ -71,7 +71,7 @@ def test_a_fit_uses_the_client_of_its_context(cluster, client, problem):
 
     def note(event):
         if isinstance(event, FitStarted):
-            used.extend(event.survey.busy_s)
+            used.extend(event.summary.busy_s)
 
     with Client(processes=False, n_workers=1, dashboard_address=":0", set_as_default=False) as one:
         with one.as_current():

@@ -33,7 +33,7 @@ def data(client, problem):
 def called(monkeypatch):
     """The answers of all calls, but for those made before workers have their helper plugins."""
     answers = []
-    call = calls.Calls.call
+    call = calls.RPCClient.call
 
     def record(*arguments):
         answer = call(*arguments)
@@ -41,7 +41,7 @@ def called(monkeypatch):
             answers.append(answer)
         return answer
 
-    monkeypatch.setattr(calls.Calls, "call", record)
+    monkeypatch.setattr(calls.RPCClient, "call", record)
     return answers
 
 
@@ -73,7 +73,7 @@ def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
     def arm_worker():
         from dask_dml._engine import query
 
-        query.Query.answer_shard = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
+        query.Query.evaluate_shard = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
 
     victim = workers_of(client)[0]
     arm = partial(on_worker, client, victim, arm_worker)
@@ -93,9 +93,9 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     def hang():
         from dask_dml._engine import query
 
-        go_on, before = threading.Event(), query.Query.answer_shard
-        query.Query.answer_shard = lambda *arguments: go_on.wait(30.0)
-        query.release = lambda: (setattr(query.Query, "answer_shard", before), go_on.set())
+        go_on, before = threading.Event(), query.Query.evaluate_shard
+        query.Query.evaluate_shard = lambda *arguments: go_on.wait(30.0)
+        query.release = lambda: (setattr(query.Query, "evaluate_shard", before), go_on.set())
 
     def release():
         from dask_dml._engine import query
@@ -123,7 +123,7 @@ def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called,
     def arm():
         from dask_dml._engine import query
 
-        query.Query.answer_shard = fail
+        query.Query.evaluate_shard = fail
 
     victim = workers_of(client)[0]
     with pytest.raises(FitError, match="in the work"):

@@ -32,7 +32,7 @@ def call(*arguments, status=0):
     ("arguments", "message"),
     [
         (["--kinds", "kill,murder"], "murder: choose from kill, stop, slow"),
-        (["--seeds", "many"], "not a number, nor two as in 0-19"),
+        (["--seeds", "many"], "not a number or a range such as 0-19"),
         (["--seeds", "5-3"], "ends before it begins"),
         (["--workers", "0"], "--workers"),
         (["--seconds", "0"], "--seconds"),

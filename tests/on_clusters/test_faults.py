@@ -150,13 +150,13 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         armed.set()
     else:
         # Blocks are read anew every round.
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
         callbacks.append(on_round(1, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)
     same_bits(fitted, undisturbed)
     lost = fitted.faults_[fitted.faults_["kind"] == "worker-lost"]
-    assert list(lost["round"]) == ([-1] if when == "survey" else [2])
+    assert list(lost["round"]) == ([-1] if when == "summary" else [2])
     assert lost["cost_s"].iloc[0] > 0.0
     assert not armed.is_set()
     if when == "round":

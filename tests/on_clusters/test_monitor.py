@@ -229,7 +229,7 @@ def test_a_worker_in_a_debugger_is_suspected_and_not_evicted(chief, until):
         until(lambda: heard("worker-suspected", victim), "the victim is suspected")
 
         def seen_for_s(dask_scheduler):
-            member = dask_scheduler.plugins[NAME]._membership._members[victim]
+            member = dask_scheduler.plugins[NAME]._detector._workers[victim]
             return member.seen_s - member.suspected_s
 
         due_s = HASTY.unreachable_s + 1.0
@@ -373,7 +373,7 @@ def test_all_fits_and_clients_receive_events_and_a_users_handler_stays(fleet, ch
 
 def test_policies_of_several_fits_combine_to_the_most_patient(chief):
     def threshold(dask_scheduler):
-        return dask_scheduler.plugins[NAME]._membership.policy.confirm_s
+        return dask_scheduler.plugins[NAME]._detector.policy.confirm_s
 
     with MonitorClient(chief, FaultPolicy(confirm_s=7.0), "slow"):
         assert chief.run_on_scheduler(threshold) == 7.0

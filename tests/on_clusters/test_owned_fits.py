@@ -113,7 +113,7 @@ def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name)
     whole.fit(*joined(stores, target))
     np.testing.assert_allclose(fitted.coef_, whole.coef_, atol=1e-8)
     np.testing.assert_allclose(fitted.intercept_, whole.intercept_, atol=1e-7)
-    assert "stay with their owners" in fitted.history_.attrs["layout"]
+    assert "stay with their parties" in fitted.history_.attrs["layout"]
     # The bank has two workers, of which one may have no work.
     assert set(fitted.history_["workers"]) <= {3, 4}
 

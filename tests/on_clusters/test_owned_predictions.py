@@ -252,7 +252,7 @@ def test_an_owner_without_workers_is_named_before_anything_runs(client, models, 
     )
     monkeypatch.setattr("distributed.Client.persist", None)
     for predict in (model.predict, model.predict_proba, model.score):
-        with pytest.raises(NoWorkersError, match=r"owner 'clinic' has no worker.*bank-0"):
+        with pytest.raises(NoWorkersError, match=r"party 'clinic' has no worker.*bank-0"):
             predict(dataset)
 
 

@@ -83,7 +83,7 @@ def test_no_row_leaves_its_owner(
 ):
     """Neither small data, a sample, nor uneven loads bring rows to other processes."""
     expected = type(model)(**model.get_params() | {"runtime": local}).fit(*whole(target))
-    monkeypatch.setattr("dask_dml.linear_model._fit._LEAST_VALUES", 0)
+    monkeypatch.setattr("dask_dml.linear_model._fit._MIN_VALUES", 0)
     if not fits_in_memory:
         executor = "dask_dml._distributed.executor.ClusterExecutor"
         monkeypatch.setattr(f"{executor}._fits_in_memory", lambda _: False)
@@ -101,7 +101,7 @@ def test_no_row_leaves_its_owner(
     np.testing.assert_allclose(fitted.coef_, expected.coef_, rtol=rtol)
     assert score == pytest.approx(expected.score(X, TARGETS[target]))
     np.testing.assert_allclose(fitted.predict(dataset), expected.predict(X))
-    assert "'north', 'south' stay with their owners" in fitted.history_.attrs["layout"]
+    assert "'north', 'south' stay with their parties" in fitted.history_.attrs["layout"]
     workers = fetch_workers(client)
     for owner, rows in ROWS.items():
         values = np.setdiff1d(X[rows][::50], [-1.0, 3.0])
@@ -149,6 +149,6 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
 
 
 def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.party_workers.PATIENCE_S", 0.1)
-    with pytest.raises(NoWorkersError, match=r"owner 'west' has no worker.*--name west-0"):
+    monkeypatch.setattr("dask_dml._distributed.party_workers.WORKER_WAIT_S", 0.1)
+    with pytest.raises(NoWorkersError, match=r"party 'west' has no worker.*--name west-0"):
         dml.open_dataset(stores["two"], join="rows", owners=["north", "west"])

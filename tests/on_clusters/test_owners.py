@@ -106,7 +106,7 @@ def test_an_id_that_is_there_twice_is_not_shown_either(client, homes, received):
     ids = [*IDS[:-1], IDS[7]]
     dml.write_dataset(homes["shop"] / "twice.zarr", X[:, 3:], None, ids=ids, overwrite=True)
     stores = [HOME[0], "~/twice.zarr"]
-    with pytest.raises(DataError, match=r"owner 'shop' has 1 ids more than once: .*rows 7, 59"):
+    with pytest.raises(DataError, match=r"party 'shop' has 1 ids more than once: .*rows 7, 59"):
         dml.open_dataset(stores, join="id", owners=["bank", "shop"], key="secret")
     assert not any(IDS[7].encode() in frame for frame in received)
 
@@ -123,7 +123,7 @@ def test_targets_are_compared_where_they_are(client):
 
 def test_a_store_that_a_worker_cannot_read_is_named_with_worker_and_owner(client):
     worker = address_of(client, "w1")
-    with pytest.raises(StoreError, match=rf"worker {worker} of owner 'town' cannot read ~/bank"):
+    with pytest.raises(StoreError, match=rf"worker {worker} of party 'town' cannot read ~/bank"):
         dml.open_dataset(["~/bank.zarr", "~/data.zarr"], join="id", owners=["town", "shop"])
 
 
@@ -135,7 +135,7 @@ def test_workers_that_find_different_datasets_are_named(client):
 def test_a_store_in_the_memory_of_this_process_is_refused(client):
     store = MemoryStore()
     dml.write_dataset(store, X[:, 3:], None, ids=IDS)
-    with pytest.raises(StoreError, match=r"the store of owner 'shop' is in the memory of this pro"):
+    with pytest.raises(StoreError, match=r"the store of party 'shop' is in the memory of this pro"):
         dml.open_dataset([HOME[0], store], join="id", owners=["bank", "shop"])
 
 
@@ -149,7 +149,7 @@ def test_damage_that_a_worker_finds_is_said_as_it_is(client, homes):
 
 def test_an_owner_without_workers_is_named_before_anything_is_read(client):
     message = (
-        r"owner 'clinic' has no worker, .* there are .*bank-0 \(town\).* "
+        r"party 'clinic' has no worker, .* there are .*bank-0 \(town\).* "
         r"Start one with dask worker --name clinic-0, or with --resources clinic=1"
     )
     with pytest.raises(NoWorkersError, match=message):

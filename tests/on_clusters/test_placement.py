@@ -13,7 +13,7 @@ from support.clusters import workers_of
 import dask_dml as dml
 from dask_dml._data.block_source import WHOLE, dask_source
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._engine.data_summary import SurveyQuery, TargetKind
+from dask_dml._engine.data_summary import DataSummaryQuery, TargetKind
 from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml.linear_model import LogisticRegression, Ridge
 
@@ -100,7 +100,7 @@ def test_what_is_made_from_data_on_the_workers_is_made_there(client, persist_at,
     y = problem.lazy(problem.two, X.chunks[0])
     executor = ClusterExecutor(client, dask_source(X[:, :4] * 2.0, y, None, None))
     placed = executor.blocks.placed
-    executor.ask(SurveyQuery(TargetKind.CLASSES, executor.source.feature_names))
+    executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
     assert who_has(client, X) == before
     executor.close()
     assert [placed[block] for block in range(8)] == workers * 4
@@ -141,7 +141,7 @@ def test_work_is_done_where_blocks_were_placed(client, problem):
     X, y = problem.lazy(problem.X, rows=40), problem.lazy(problem.two, rows=40)
     executor = ClusterExecutor(client, dask_source(X, y, None, None))
     try:
-        survey = executor.ask(SurveyQuery(TargetKind.CLASSES, executor.source.feature_names))
+        survey = executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
         placed = Counter(executor.blocks.placed.values())
     finally:
         executor.close()
@@ -168,7 +168,7 @@ def test_tasks_have_the_names_that_the_dashboard_shows(client, problem):
     data = problem.lazy(problem.X), problem.lazy(problem.two)
     LogisticRegression(solver="lbfgs", runtime=dml.Runtime(client)).fit(*data)
     names = client.run_on_scheduler(lambda dask_scheduler: set(dask_scheduler.task_prefixes))
-    assert {"dml-survey", "dml-gradient", "dml-hessian"} <= names
+    assert {"dml-summary", "dml-gradient", "dml-hessian"} <= names
 
 
 def test_large_theta_goes_to_the_workers_once(client, local, same_bits, monkeypatch):
@@ -263,12 +263,12 @@ def test_few_chunks_have_the_same_bits_wherever_they_are(client, few, problem, l
 def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     """Its worker is suspect: the other one makes the chunk again, once."""
     executor = ClusterExecutor(client, dask_source(*few, None))
-    executor.ask(SurveyQuery(TargetKind.CLASSES, executor.source.feature_names))
+    executor.ask(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
     blocks, placed = executor.blocks, executor.blocks.placed
     suspect, other = placed[8], placed[0]
     assert suspect != other
-    again = blocks.remake([8, 9], other, [suspect])
+    again = blocks.recompute([8, 9], other, [suspect])
     assert again == set(range(8, 16))
     assert len({blocks._data[block].X.key for block in again}) == 1
-    assert blocks.remake([10, 11], other, [suspect]) == set()
+    assert blocks.recompute([10, 11], other, [suspect]) == set()
     executor.close()

@@ -70,7 +70,7 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     }[kind]
     undisturbed = descent(runtime=local).fit(*data)
     if kind == "streamed":
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     if kind == "persisted":
         data = dask.persist(*data)
         wait(data)
@@ -132,7 +132,7 @@ def test_a_straggler_is_duplicated_and_not_waited_for(
     client, problem, descent, local, same_bits, monkeypatch
 ):
     """The first task that reads block 0 hangs until the fit has ended."""
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     taken, go_on = ClusterEvent("taken", client), ClusterEvent("go-on", client)
 
     def stuck(block, block_info=None):
@@ -263,7 +263,7 @@ def test_large_sums_that_workers_add_up_have_the_same_bits(
     execution = "dask_dml._distributed"
     monkeypatch.setattr(f"{execution}.executor._LARGE_BYTES", 0)
     monkeypatch.setattr(f"{execution}.executor._FEW_SHARDS", 0)
-    monkeypatch.setattr("dask_dml._distributed.rpc.LONGEST_S", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.rpc.MAX_ROUND_S", 0.0)
     fetched = []
     gather = Client.gather
     monkeypatch.setattr(

@@ -47,15 +47,15 @@ import dask_dml as dml
 import dask_dml._data.zarr.store as store
 from dask_dml.linear_model import LogisticRegression
 
-seal, calls = store.seal, []
+mark_complete, calls = store.mark_complete, []
 
 def die(*arguments):
     calls.append(1)
     if len(calls) == 4:
         os.kill(os.getpid(), signal.SIGKILL)
-    seal(*arguments)
+    mark_complete(*arguments)
 
-store.seal = die
+store.mark_complete = die
 LogisticRegression(
     solver="lbfgs",
     tol=1e-10,
@@ -177,7 +177,7 @@ def test_the_scheduler_is_killed_under_a_living_client(
     with (
         dask.config.set({"distributed.comm.timeouts.connect": "2s"}),
         separate_scheduler(tmp_path) as scheduler,
-        pytest.raises(FitError, match="the same call goes on from there") as raised,
+        pytest.raises(FitError, match="the same call resumes from there") as raised,
     ):
         descent(**arguments, callbacks=[on_round(2, scheduler.kill)]).fit(data)
     assert str(place / "round-000003") in str(raised.value)

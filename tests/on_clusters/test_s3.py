@@ -77,7 +77,7 @@ def test_a_fit_from_a_bucket(bucket, server, problem, local, same_bits, on_round
         lazy = problem.lazy(problem.X)  # which the workers write
         dml.write_dataset(store, lazy, problem.three, chunks=(128, 6))
         same_bits(LogisticRegression().fit(store), expected)
-        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+        monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
         away = on_round(0, lambda: server.restart(after_s=2.0))
         same_bits(LogisticRegression(callbacks=[away]).fit(store), expected)
         assert away.done
@@ -108,7 +108,7 @@ def test_checkpoints_in_a_bucket(bucket, problem, local, same_bits, on_round):
     same_bits(resumed, expected)
     (event,) = resumed.faults_.to_dict("records")
     assert event["round"] == 3
-    assert "passed over, since incomplete: round-000005" in event["evidence"]
+    assert "skipped as incomplete: round-000005" in event["evidence"]
     n_rounds = len(expected.history_)
     left = {key["Key"] for key in client.list_objects_v2(Bucket=name, Prefix=prefix)["Contents"]}
     assert {key.removeprefix(prefix).split("/")[0] for key in left} == {

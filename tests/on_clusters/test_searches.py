@@ -60,11 +60,11 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
         (tmp_path / uuid4().hex).touch()
         return block
 
-    def find_files(dask_worker):
+    def list_files(dask_worker):
         return [*Path(dask_worker.local_directory).glob("dask-dml-*")]
 
     def score(model, X, y):
-        seen.append(sum(map(len, client.run(find_files).values())))
+        seen.append(sum(map(len, client.run(list_files).values())))
         return model.score(X, y)
 
     X = da.from_array(rows, chunks=(500, 5)).map_blocks(read, meta=np.empty((0, 0)))
@@ -73,11 +73,11 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     model, seen = LogisticRegression(), []
     search = GridSearchCV(model, {"C": [1e-4, 1.0]}, cv=2, scoring=score)
     expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
-    monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
+    monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
     np.testing.assert_allclose(search.fit(X, y).cv_results_["mean_test_score"], expected)
     assert len([*tmp_path.iterdir()]) <= 8 + 3  # three parts of a frame are read for its size
     assert seen[-1] == 2 * 8
-    wait_until(lambda: not any(client.run(find_files).values()), "the files are removed")
+    wait_until(lambda: not any(client.run(list_files).values()), "the files are removed")
 
 
 @pytest.mark.usefixtures("client")
@@ -91,6 +91,6 @@ def test_several_jobs_share_the_rows_that_workers_keep():
 def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
     X = dd.from_pandas(table, npartitions=8).shuffle("b")
-    monkeypatch.setattr(keeping, "_KEPT_SHARE", 0.0)
+    monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
     monkeypatch.delattr(keeping, "_write_parts")
     assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8

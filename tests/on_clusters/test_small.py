@@ -27,7 +27,7 @@ def test_a_small_problem_is_fetched_and_has_the_same_bits(client, problem, small
     if given == "persisted":
         X, y, weight = client.persist([X, y, weight])
     fitted = LogisticRegression().fit(X, y, weight)
-    assert fitted.history_.attrs["where"].startswith("in this process, sooner than a cluster: ")
+    assert fitted.history_.attrs["where"].startswith("in this process, faster than a cluster: ")
     assert set(fitted.history_["workers"]) == {1}
     spread = LogisticRegression(runtime=dml.Runtime(client=client)).fit(X, y, weight)
     assert spread.history_.attrs["where"] == "on a cluster"

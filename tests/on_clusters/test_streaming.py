@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 @pytest.fixture
 def streamed(monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
 
 
 @pytest.mark.usefixtures("streamed", "small_blocks")
@@ -73,7 +73,7 @@ def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads,
 def half_stays(client, problem, monkeypatch):
     """Workers on which there is room for two of their four blocks."""
     source = dask_source(problem.lazy(problem.X), problem.lazy(problem.number), None, None)
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     workers = fetch_workers(client)
     memory_bytes = dict.fromkeys(workers, 2.5 * max(source.block_nbytes))
     monkeypatch.setattr(ClusterExecutor, "memory_for_blocks", lambda *_: memory_bytes)
@@ -105,10 +105,10 @@ def test_what_a_suspect_keeps_is_read_by_others(client, problem):
     blocks, placed = executor.blocks, executor.blocks.placed
     suspect, other = fetch_workers(client)
     its = [block for block, worker in placed.items() if worker == suspect]
-    assert blocks.find_blocker(its, [suspect]) == suspect
-    assert blocks.find_blocker(its, [other]) == ""
-    assert len(blocks.remake(its, other, [suspect])) == 2
-    assert blocks.find_blocker(its, [suspect]) == ""
+    assert blocks.get_blocking_worker(its, [suspect]) == suspect
+    assert blocks.get_blocking_worker(its, [other]) == ""
+    assert len(blocks.recompute(its, other, [suspect])) == 2
+    assert blocks.get_blocking_worker(its, [suspect]) == ""
     executor.close()
 
 
@@ -146,7 +146,7 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
 @pytest.mark.parametrize(("size", "stays"), [(0.9, True), (1.1, False)])
 def test_blocks_stay_up_to_a_share_of_the_memory(client, monkeypatch, size, stays):
     share = 1e-4
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", share)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", share)
     workers = fetch_workers(client).values()
     rows = int(size * share * sum(worker["memory_limit"] for worker in workers) / 8)
     X, y = da.zeros((rows, 1), chunks=rows // 4 + 1), da.zeros(rows, chunks=rows // 4 + 1)
@@ -165,6 +165,6 @@ def test_persisted_data_is_not_read_again(client, problem):
 
 
 def test_rows_of_this_process_that_do_not_fit_are_refused(client, problem, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_SHARE", 1e-6)
+    monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 1e-6)
     with pytest.raises(ClusterError, match=r"write_dataset.*client='local'"):
         LogisticRegression().fit(problem.X, problem.two)

@@ -17,10 +17,10 @@ from scipy.sparse import csr_array
 from support.namespaces import ip, network_namespace
 
 import dask_dml as dml
-from dask_dml._asynchronous.membership import Directory
+from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._asynchronous.transport.nats_broker import LocalBroker
 from dask_dml.chaos import Chaos
-from dask_dml.errors import WireError
+from dask_dml.errors import TransportError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 
 PLANS = (
@@ -63,7 +63,7 @@ def test_stochastic_steps_need_not_wait(client, problem, local, transport):
 
 def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client, monkeypatch):
     n_rows, n_columns = 2_000, 70_000
-    rng, hosts, handle = np.random.default_rng(0), [], Directory.handle
+    rng, hosts, handle = np.random.default_rng(0), [], Rendezvous.handle
     signs = rng.choice([-1.0, 1.0], n_rows)
     columns = np.column_stack([np.zeros(n_rows, int), np.full(n_rows, n_columns - 1)])
     indptr = np.arange(0, 2 * n_rows + 1, 2)
@@ -75,7 +75,7 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
         hosts.append(answer.values.get("hosts", {}))
         return answer
 
-    monkeypatch.setattr(Directory, "handle", note_hosts)
+    monkeypatch.setattr(Rendezvous, "handle", note_hosts)
     runtime = dml.Runtime(client, consistency="async")
     model = SGDClassifier("log_loss", max_iter=5, tol=None, runtime=runtime)
     model.fit(da.from_array(X, chunks=(250, -1), asarray=False), da.from_array(y, chunks=250))
@@ -127,7 +127,9 @@ def test_workers_that_reach_only_the_scheduler_end_the_fit_and_say_what_helps(cl
 
     client.run(close_ports)
     try:
-        with pytest.raises(WireError, match=r"reaches the scheduler, but not port .*dml\.mq\.url"):
+        with pytest.raises(
+            TransportError, match=r"reaches the scheduler, but not port .*dml\.mq\.url"
+        ):
             LogisticRegression(runtime=dml.Runtime(**plan)).fit(*data)
     finally:
         client.run(open_ports)
@@ -144,7 +146,7 @@ def test_workers_that_are_threads_of_one_process_can_train(data, local, no_colle
 def test_machines_without_a_route_to_each_other_can_train(data, local, tmp_path, monkeypatch):
     """Both reach the scheduler and the broker, which is killed and started again on the way."""
     brokers, restarts = [], []
-    start, handle = LocalBroker.start, Directory.handle
+    start, handle = LocalBroker.start, Rendezvous.handle
 
     def start_and_keep(broker):
         brokers.append(broker)
@@ -162,7 +164,7 @@ def test_machines_without_a_route_to_each_other_can_train(data, local, tmp_path,
         return answer
 
     monkeypatch.setattr(LocalBroker, "start", start_and_keep)
-    monkeypatch.setattr(Directory, "handle", handle_and_strike)
+    monkeypatch.setattr(Rendezvous, "handle", handle_and_strike)
     options = {"n_workers": 0, "dashboard_address": ":0"}
     with ExitStack() as stack:
         (_, host, _), (second, gateway, _) = machines = [

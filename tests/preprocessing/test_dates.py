@@ -78,7 +78,7 @@ def test_the_interval_between_two_dates_counts_after_the_cut_off(cut_off, tmp_pa
 
 
 def test_the_period_of_text_covers_rows_that_are_not_sampled(monkeypatch):
-    monkeypatch.setattr("dask_dml._data.columns.summaries._MOST_ROWS", 50)
+    monkeypatch.setattr("dask_dml._data.columns.summaries._MAX_SAMPLE_ROWS", 50)
     table = daily("2021-01-01", "2021-07-01", n_rows=5)
     text = dd.from_pandas(table.assign(day=table["day"].dt.strftime("%d.%m.%Y")), npartitions=3)
     assert "2021-01-01 to 2021-07-01" in TableVectorizer().fit(text).describe()["reason"]["day"]

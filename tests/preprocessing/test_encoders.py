@@ -116,7 +116,7 @@ def test_ids_are_refused_with_the_remedy():
 
 def test_indicators_are_scaled_only_if_they_are_an_array():
     frame, reads = count_reads(LEVELS[["country"]])
-    with pytest.raises(IncompatibleError, match="StandardScaler follows a step that makes categ"):
+    with pytest.raises(IncompatibleError, match="StandardScaler follows a step that outputs categ"):
         make_pipeline(OneHotEncoder(), StandardScaler()).fit(frame)
     reads.clear()
     dense = make_pipeline(OneHotEncoder(sparse_output=False), StandardScaler()).fit(frame)

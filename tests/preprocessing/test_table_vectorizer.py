@@ -206,7 +206,7 @@ def test_a_column_may_be_text_in_one_partition_and_numbers_in_another():
     found = TableVectorizer().fit(frame)
     described = found.describe()
     assert described["became"].tolist() == ["number", "levels"]
-    assert "5 that are no numbers" in described.loc["x", "reason"]
+    assert "5 non-numeric values" in described.loc["x", "reason"]
     assert found.get_feature_names_out().tolist() == ["x", "x=missing", "c=1", "c=2", "c=b"]
     assert np.isfinite(np.asarray(found.transform(frame))).all()
 
@@ -277,7 +277,7 @@ def test_dates_whose_day_may_be_the_month_are_left_out_with_advice():
     days = pd.date_range("2024-01-01", periods=12, freq="31D").strftime("%m/01/%Y")
     table = pd.DataFrame({"day": [*days, *days], "amount": np.arange(24.0) ** 2})
     reason = TableVectorizer().fit(table).describe().loc["day", "reason"]
-    assert "may be either way round" in reason
+    assert "order of day and month is ambiguous" in reason
     assert "to_datetime" in reason
 
 
@@ -430,7 +430,7 @@ def test_files_are_tables_whose_columns_have_names(orders, model, tmp_path):
 
 def test_datasets_are_refused_with_advice(tmp_path):
     dataset = dml.write_dataset(tmp_path / "rows.zarr", np.eye(4), np.arange(4))
-    with pytest.raises(DataError, match="already has numbers"):
+    with pytest.raises(DataError, match="is already numeric"):
         TableVectorizer().fit(dataset)
 
 

@@ -8,9 +8,9 @@ import numpy as np
 from scipy.special import xlogy
 
 from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._loss.kernels import row_terms
+from dask_dml._loss.kernels import make_loss_evaluator
 from dask_dml._loss.losses import (
-    LARGEST_SCORE,
+    MAX_RAW_PREDICTION,
     GammaLoss,
     HuberLoss,
     LogisticLoss,
@@ -27,7 +27,7 @@ from dask_dml.linear_model._objective.block_sums import sum_by_blas
 
 def evaluate(loss, scores, target, order):
     """Return the terms of a loss as fits compute them."""
-    return row_terms(loss)(scores, target, order)
+    return make_loss_evaluator(loss)(scores, target, order)
 
 
 def reference_statistics(request, X, target, weight):
@@ -83,7 +83,7 @@ def _squared(parameters, scores, target, order):
 
 
 def _poisson(parameters, scores, target, order):
-    z = np.clip(scores, -LARGEST_SCORE, LARGEST_SCORE)
+    z = np.clip(scores, -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
     y = target.astype(np.float64, copy=False)
     mean = np.exp(z)
     loss = mean[:, 0] - y * z[:, 0] + (xlogy(y, y) - y)
@@ -91,7 +91,7 @@ def _poisson(parameters, scores, target, order):
 
 
 def _gamma(parameters, scores, target, order):
-    z = np.clip(scores, -LARGEST_SCORE, LARGEST_SCORE)
+    z = np.clip(scores, -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
     y = target.astype(np.float64, copy=False)
     ratio = y[:, None] * np.exp(-z)
     loss = ratio[:, 0] - 1.0 + (z[:, 0] - np.log(y))
@@ -100,7 +100,7 @@ def _gamma(parameters, scores, target, order):
 
 def _tweedie(parameters, scores, target, order):
     p = parameters.power
-    z = np.clip(scores, -LARGEST_SCORE, LARGEST_SCORE)
+    z = np.clip(scores, -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
     y = target.astype(np.float64, copy=False)
     up = np.exp((2.0 - p) * z)
     down = y[:, None] * np.exp((1.0 - p) * z)

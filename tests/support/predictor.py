@@ -28,8 +28,8 @@ import psutil
 from dask_dml._distributed.faults.detector import (
     FEATURES,
     HORIZON_S,
-    KILLED_SHARE,
-    Gauge,
+    KILLED_FRACTION,
+    MemoryGauge,
     Predictor,
     expand,
     time_left_s,
@@ -110,13 +110,13 @@ def record(seconds: float) -> pd.DataFrame:
     program = f"{inspect.getsource(live)}\nlive({MEMORY_LIMIT}, int(__import__('sys').argv[1]))"
     rows: list[tuple[Any, ...]] = []
     killed_s: dict[int, float] = {}
-    living: dict[int, tuple[psutil.Popen, Gauge]] = {}
+    living: dict[int, tuple[psutil.Popen, MemoryGauge]] = {}
     n_started = n_checks = 0
     ends_s = time.monotonic() + seconds
     while time.monotonic() < ends_s:
         while len(living) < N_PROCESSES:
             command = [sys.executable, "-S", "-c", program, str(n_started)]
-            living[n_started] = psutil.Popen(command, stderr=subprocess.DEVNULL), Gauge()
+            living[n_started] = psutil.Popen(command, stderr=subprocess.DEVNULL), MemoryGauge()
             n_started += 1
         time.sleep(CHECK_S)
         n_checks += 1
@@ -124,7 +124,7 @@ def record(seconds: float) -> pd.DataFrame:
             time_s, memory = time.monotonic(), process.memory_info().rss
             if (n_checks + worker) % HEARTBEAT_CHECKS == 0:
                 rows.append((worker, time_s, *gauge.read(time_s, memory, MEMORY_LIMIT)))
-            if memory >= KILLED_SHARE * MEMORY_LIMIT:
+            if memory >= KILLED_FRACTION * MEMORY_LIMIT:
                 process.kill()
                 process.wait()
                 killed_s[worker] = time_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dask_dml._engine.data_summary import TARGET, EncodedTarget
 from dask_dml._engine.query import Block
-from dask_dml.linear_model._objective.queries import LinearSurveyQuery
+from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 
 
 def encoded_block(X, target, weight=None, held_out=None, number=0):
@@ -15,7 +15,7 @@ def encoded_block(X, target, weight=None, held_out=None, number=0):
 def ask(query, X, target, weight=None, held_out=None):
     """Return the answer of one block."""
     block = encoded_block(X, target, weight, held_out)
-    ((_, answer),) = query.answer_shard(1, [block], "here").nodes
+    ((_, answer),) = query.evaluate_shard(1, [block], "here").nodes
     return answer
 
 
@@ -28,6 +28,8 @@ def survey_rows(
     kind, feature_names, block, X, y, sample_weight, sample_share=0.0, with_moments=False
 ):
     """Survey one block, with a sample and moments if asked."""
-    query = LinearSurveyQuery(kind, feature_names, sample_share, with_moments)
-    ((_, found),) = query.answer_shard(block + 1, [Block(block, X, y, sample_weight)], "here").nodes
+    query = LinearDataSummaryQuery(kind, feature_names, sample_share, with_moments)
+    ((_, found),) = query.evaluate_shard(
+        block + 1, [Block(block, X, y, sample_weight)], "here"
+    ).nodes
     return query.finish(found)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from dask_dml._engine.data_summary import TargetKind, survey_block
+from dask_dml._engine.data_summary import TargetKind, summarize_block
 from dask_dml._engine.solver import StoredState
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
@@ -38,7 +38,7 @@ class Case:
         is_class = isinstance(loss, LogisticLoss | MultinomialLoss)
         kind = TargetKind.CLASSES if is_class else TargetKind.NUMBERS
         labels = target.astype(np.int64) if is_class else target
-        survey = survey_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
+        survey = summarize_block(kind, ("",) * X.shape[1], 0, X, labels, weight)
         self.X, self.target, self.weight = X, target.astype(np.float64), weight
         self.problem = Problem(loss, penalty, multiplier, survey, intercept)
         self.asked = []

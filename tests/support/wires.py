@@ -46,7 +46,7 @@ class MemoryNetwork:
 
 
 class MemoryWire:
-    """A `Wire` of a `MemoryNetwork`."""
+    """A `Transport` of a `MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork, address: str) -> None:
         self.address, self._network = address, network

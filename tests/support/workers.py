@@ -1,4 +1,4 @@
-"""Simulates workers that hang, die or are cut off, for tests of `Membership`."""
+"""Simulates workers that hang, die or are cut off, for tests of `FailureDetector`."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from dask_dml._distributed.faults.detector import (
     TICK_S,
     Drain,
     Evict,
+    FailureDetector,
     Inquire,
-    Membership,
     Suspect,
 )
 from dask_dml._distributed.faults.policy import FaultPolicy
@@ -61,7 +61,7 @@ class World:
 
     def __init__(self, policy=POLICY, seed=0, telemetry=None):
         self.starting = set()
-        self.membership = Membership(policy, seed=seed, is_starting=self.starting.__contains__)
+        self.membership = FailureDetector(policy, seed=seed, is_starting=self.starting.__contains__)
         self.policy = policy
         self.random = random.Random(seed)
         self.machines = {}

@@ -1,1 +1,1 @@
-"""Wires, on which the processes of a fit that train together call each other."""
+"""Transports (TCP, UDP and NATS) over which the peers of a fit exchange messages."""

@@ -1,16 +1,16 @@
-"""The choice of a wire by the name that users give as `transport`."""
+"""Creates the transport that the user selected with ``Runtime(transport=...)``."""
 
 from __future__ import annotations
 
 from distributed.security import Security
 
-from dask_dml._asynchronous.transport.message import Handler, Wire
-from dask_dml._asynchronous.transport.nats import MQWire
-from dask_dml._asynchronous.transport.sockets import TCPWire, UDPWire
+from dask_dml._asynchronous.transport.message import Handler, Transport
+from dask_dml._asynchronous.transport.nats import MQTransport
+from dask_dml._asynchronous.transport.sockets import TCPTransport, UDPTransport
 from dask_dml.errors import IncompatibleError
 
 
-def open_wire(
+def open_transport(
     transport: str,
     host: str,
     handler: Handler,
@@ -18,33 +18,33 @@ def open_wire(
     security: Security | None = None,
     key: bytes = b"",
     url: str = "",
-) -> Wire:
-    """Open this process's end of a wire: "tcp", "udp" or "mq".
+) -> Transport:
+    """Open this process's endpoint of a transport: "tcp", "udp" or "mq".
 
-    - ``host``: address on which other processes reach this one; "mq" needs none.
-    - ``handler``: answers messages.
-    - ``security``: the cluster's own, which says whether messages are encrypted.
-    - ``key``: key of the run, up to 64 bytes. Processes with another key are not heard.
-    - ``url``: address of the broker, for "mq"; see `open_broker`.
+    - ``host``: the address at which other processes can reach this one. It is unused for "mq".
+    - ``handler``: computes the reply to each incoming message.
+    - ``security``: the cluster's security settings, which determine whether TLS is used.
+    - ``key``: the run's secret key, up to 64 bytes. Messages sent with another key are rejected.
+    - ``url``: the address of the broker, for "mq"; see `open_broker`.
 
-    WireError says that no port can be opened, or the broker cannot be used. IncompatibleError says
-    that the cluster encrypts its messages, and the wire cannot.
+    Raises `TransportError` if no port can be opened or the broker is unusable, and
+    `IncompatibleError` if the cluster uses TLS but the transport does not support it.
     """
     server_tls = client_tls = None
     if security is not None:
         server_tls = security.get_listen_args("worker").get("ssl_context")
         client_tls = security.get_connection_args("worker").get("ssl_context")
     if transport == "tcp":
-        return TCPWire(host, handler, key, server_tls, client_tls)
+        return TCPTransport(host, handler, key, server_tls, client_tls)
     if transport == "mq":
         if client_tls is not None and not url.startswith("tls://"):
             raise IncompatibleError(
-                "this cluster uses TLS, so transport='mq' needs a broker that does: name one by a "
-                "`tls://` URL, as `dml.mq.url` in Dask's configuration"
+                "this cluster uses TLS, so transport='mq' needs a broker that does too: set a "
+                "`tls://` URL as `dml.mq.url` in Dask's configuration"
             )
-        return MQWire(url, handler, key, client_tls)
+        return MQTransport(url, handler, key, client_tls)
     if client_tls is not None:
         raise IncompatibleError(
             "transport='udp' does not encrypt, and this cluster uses TLS; use transport='tcp'"
         )
-    return UDPWire(host, handler, key)
+    return UDPTransport(host, handler, key)

@@ -1,4 +1,4 @@
-"""Messages between processes, what every kind of wire can do, and seals against strangers."""
+"""The message format, the transport interface, and message authentication codes (MACs)."""
 
 from __future__ import annotations
 
@@ -19,80 +19,80 @@ from numpy.typing import NDArray
 
 from dask_dml.errors import MessageError
 
-# The system answers a request for a connection at once, however busy the process is.
+# Connection timeout. It can be short because the OS accepts connections even for a busy process.
 CONNECT_S = 3.0
-LENGTH = struct.Struct("<Q")  # bytes of a message, before the message itself
-_ALIGNED_BYTES = 16  # arrays begin at multiples of this
+LENGTH = struct.Struct("<Q")  # the length prefix of a message, in bytes
+_ALIGNED_BYTES = 16  # arrays start at offsets that are multiples of this
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Message:
-    """A message with plain values, and with arrays of numbers or booleans."""
+    """A message that carries plain Python values and numeric or boolean arrays."""
 
-    kind: str  # names the handler
+    kind: str  # determines how the receiver handles the message
     values: Mapping[str, Any] = field(default_factory=dict)
     arrays: Mapping[str, NDArray[Any]] = field(default_factory=dict)
 
 
-# Answers a message; a wire calls it in threads of its own, several at a time.
+# Computes the reply to a message. A transport may call it concurrently from its own threads.
 Handler: TypeAlias = Callable[[Message], Message]
 
 
-class Wire(ABC):
-    """A process's end of a wire; the other ends reach it by its ``address``."""
+class Transport(ABC):
+    """One process's endpoint of a transport. Other processes reach it at ``address``."""
 
     address: str
 
     @abstractmethod
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
-        """Send a message and return the answer, or None if none comes within `timeout_s` seconds.
+        """Send a message and return the reply, or None after ``timeout_s`` seconds without one.
 
-        Without an answer, the message may still have arrived. Short messages without time for an
-        answer are lost more often, but sent faster, where the wire can do that.
+        The message may have been delivered even if there is no reply. With a timeout of 0, a
+        transport may send a short message in a faster but less reliable way.
         """
 
-    def find_obstacle(self, to: str) -> str:
-        """Say what has kept the last call from leaving for `to`, such as a firewall; "" if nothing.
+    def get_connection_error(self, to: str) -> str:
+        """Describe why the last connection to ``to`` failed, or return "" if it did not.
 
-        A process that is there and takes long to answer is no obstacle.
+        A firewall is a typical cause. A reachable process that is slow to reply does not count.
         """
         return ""
 
     @abstractmethod
     def close(self) -> None:
-        """Stop answering, and end all connections."""
+        """Stop serving requests and close all connections."""
 
 
 def encode(message: Message) -> bytes:
-    """Return the bytes of a message. Nothing is pickled, so they cannot run code."""
+    """Serialise a message. The format does not use pickle, so decoding cannot execute code."""
     return b"".join(encode_in_pieces(message))
 
 
 def encode_in_pieces(message: Message) -> list[Any]:
-    """Return the bytes of a message in pieces, so that arrays are not copied."""
-    described, pieces = {}, []
+    """Serialise a message as a list of buffers, which avoids copying its arrays."""
+    array_specs, pieces = {}, []
     for name, given in message.arrays.items():
         array = np.asarray(given)
         if array.dtype.kind not in "biuf":
             raise MessageError(
                 f"array {name!r} of message {message.kind!r} has {array.dtype}, expected numbers"
             )
-        described[name] = array.shape, array.dtype.str
-        pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _fill_up(array.nbytes)]
-    head: bytes = msgpack.packb((message.kind, dict(message.values), described))
-    return [LENGTH.pack(len(head)), head, _fill_up(LENGTH.size + len(head)), *pieces]
+        array_specs[name] = array.shape, array.dtype.str
+        pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _padding(array.nbytes)]
+    head: bytes = msgpack.packb((message.kind, dict(message.values), array_specs))
+    return [LENGTH.pack(len(head)), head, _padding(LENGTH.size + len(head)), *pieces]
 
 
 def decode(frame: bytes | bytearray | memoryview) -> Message:
-    """Rebuild a message from its bytes. If these are writable, its arrays are views of them."""
+    """Deserialise a message. If ``frame`` is writable, the arrays are views into it."""
     try:
         (size,) = LENGTH.unpack_from(frame)
         end = LENGTH.size + size
         packed = memoryview(frame)[LENGTH.size : end]
-        kind, values, described = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
+        kind, values, array_specs = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
         arrays = {}
-        for name, (shape, dtype) in described.items():
-            end += len(_fill_up(end))
+        for name, (shape, dtype) in array_specs.items():
+            end += len(_padding(end))
             array: NDArray[Any] = np.ndarray(shape, dtype, frame, end)
             end += array.nbytes
             arrays[name] = array if array.flags.writeable else array.copy()
@@ -101,47 +101,51 @@ def decode(frame: bytes | bytearray | memoryview) -> Message:
     return Message(kind, values, arrays)
 
 
-def _fill_up(n_bytes: int) -> bytes:
-    """Return what is missing until an array may follow."""
+def _padding(n_bytes: int) -> bytes:
+    """Return the padding needed after ``n_bytes`` bytes to align the next array."""
     return bytes(-n_bytes % _ALIGNED_BYTES)
 
 
-# Sender, and number of the message of this sender. The digest stands before them.
-_SEAL = struct.Struct("<8sQ")
+# The sender's ID and sequence number. They follow the digest in the header of a signed message.
+_SEQUENCE_HEADER = struct.Struct("<8sQ")
 _DIGEST_BYTES = 16
-MARK_BYTES = _DIGEST_BYTES + _SEAL.size
-# A message that comes this many numbers late counts as a replay.
+MAC_HEADER_BYTES = _DIGEST_BYTES + _SEQUENCE_HEADER.size
+# Size of the anti-replay window. A message this far behind the newest one is treated as a replay.
 _WINDOW = 4_096
 
 
-class Seal:
-    """Marks a process's messages, and checks those that it receives.
+class MessageAuthenticator:
+    """Signs a process's outgoing messages with a MAC, and verifies incoming ones.
 
-    A mark has a digest, under the run's key, of the message and its receiver. So messages that are
-    cut, forged, of another run, or that came before are recognised.
+    The MAC is a keyed hash of the message and its recipient, using the run's secret key. Together
+    with a sequence number, it detects truncated, forged and replayed messages, and messages from
+    other runs.
     """
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._sender, self._numbers = secrets.token_bytes(8), itertools.count()
-        # The highest number of each sender, and which of those before it have come, as bits.
+        # For each sender: the highest sequence number seen, and a bitmask of the recent ones.
         self._seen: dict[bytes, tuple[int, int]] = {}
         self._lock = threading.Lock()
 
     def _digest(self, content: bytes) -> bytes:
         return blake2b(content, key=self._key, digest_size=_DIGEST_BYTES).digest()
 
-    def mark(self, to: str, frame: bytes) -> bytes:
-        """Put a mark before the bytes of a message."""
-        data = _SEAL.pack(self._sender, next(self._numbers)) + frame
+    def sign(self, to: str, frame: bytes) -> bytes:
+        """Prepend a header with the MAC, sender ID and sequence number to an encoded message."""
+        data = _SEQUENCE_HEADER.pack(self._sender, next(self._numbers)) + frame
         return self._digest(to.encode() + data) + data
 
-    def find_fault(self, to: str, marked: bytes) -> str:
-        """Say why a message must be dropped; or note its number, and return an empty string."""
-        digest, data = marked[:_DIGEST_BYTES], marked[_DIGEST_BYTES:]
+    def verify(self, to: str, signed: bytes) -> str:
+        """Verify a signed message, and return the reason to reject it, or "" if it is valid.
+
+        The sequence number of a valid message is recorded, so that a replay is rejected.
+        """
+        digest, data = signed[:_DIGEST_BYTES], signed[_DIGEST_BYTES:]
         if not hmac.compare_digest(digest, self._digest(to.encode() + data)):
             return "damaged, or of another run"
-        sender, number = _SEAL.unpack_from(data)
+        sender, number = _SEQUENCE_HEADER.unpack_from(data)
         with self._lock:
             last, bits = self._seen.get(sender, (-1, 0))
             ahead = number - last

@@ -1,4 +1,4 @@
-"""Messages by way of a broker, for processes that cannot reach each other."""
+"""A transport through a NATS message broker, for processes that cannot connect to each other."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from distributed.utils import LoopRunner
 from dask_dml._asynchronous.transport.message import (
     CONNECT_S,
     LENGTH,
-    MARK_BYTES,
+    MAC_HEADER_BYTES,
     Handler,
     Message,
-    Seal,
-    Wire,
+    MessageAuthenticator,
+    Transport,
     decode,
     encode,
 )
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import WireError
+from dask_dml.errors import TransportError
 
 if TYPE_CHECKING:
     from nats.aio.msg import Msg
@@ -33,23 +33,23 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _RECONNECT_S = 0.1
-# Seconds between two pings. Without answers to two of them, the connection counts as lost.
+# Interval between pings, in seconds. The connection counts as lost after two unanswered pings.
 _PING_S = 1
-# Seconds that a call waits at most if the connection is lost.
+# Maximum timeout of a request while the connection to the broker is down, in seconds.
 _LOST_S = 2.0
-# Threads that answer messages. Most of them wait for other processes.
+# Number of threads that handle requests. It is high because most of them wait for other processes.
 _THREADS = 32
 
 
-class MQWire(Wire):
-    """Sends messages by way of a NATS server, to which each process connects outwards.
+class MQTransport(Transport):
+    """Sends messages through a NATS server, so that processes only need outbound connections.
 
-    A process listens on a subject of its own, and a call on one below it for the answer. Messages
-    that are longer than the broker allows travel in pieces. Others may use the same broker, so each
-    piece is marked.
+    Each process subscribes to its own subject, and receives each reply on a sub-subject of it.
+    Messages that exceed the broker's payload limit are sent in fragments. The broker may be shared
+    with other users, so every fragment is signed with a MAC.
 
-    - ``tls``: used if the broker wants TLS.
-    - ``dropped``: number of messages that were dropped, by reason.
+    - ``tls``: the TLS context to use if the broker requires TLS.
+    - ``dropped``: an attribute that counts the dropped messages by reason.
     """
 
     def __init__(
@@ -58,49 +58,49 @@ class MQWire(Wire):
         try:
             from nats.aio.client import Client
         except ImportError as error:
-            raise WireError(
+            raise TransportError(
                 "transport='mq' needs the package nats-py: `pip install 'dask-dml[mq]'`"
             ) from error
         self.address = f"dml.{secrets.token_hex(16)}"
         self.dropped: Counter[str] = Counter()
-        self._handler, self._seal = handler, Seal(key)
+        self._handler, self._authenticator = handler, MessageAuthenticator(key)
         self._calls = itertools.count()
-        self._answers: dict[str, Future[Message | None]] = {}  # by the subject of the answer
-        self._incomplete: dict[str, bytearray] = {}  # pieces of messages that are on their way
+        self._pending_replies: dict[str, Future[Message | None]] = {}  # by reply subject
+        self._incomplete: dict[str, bytearray] = {}  # partially received messages
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="dml-mq-answer")
         self._client = Client()
         self._last_error: Exception | None = None
-        self._place = without_secrets(url)
+        self._redacted_url = without_secrets(url)
         self._runner = LoopRunner()
         self._runner.start()
         try:
             self._runner.run_sync(self._connect, url, tls)
         except Exception as error:
             self.close()
-            raise WireError(
-                f"the message broker at {self._place} cannot be used: "
-                f"{self._last_error or error!r}. Check that it runs at a port that is open to all "
-                "workers, and `dml.mq.url` in Dask's configuration"
+            raise TransportError(
+                f"the message broker at {self._redacted_url} cannot be used: "
+                f"{self._last_error or error!r}. Check that it runs on a port that is open to all "
+                "workers, and check `dml.mq.url` in Dask's configuration"
             ) from error
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
         reply = f"{self.address}.{next(self._calls)}"
-        answer = self._answers[reply] = Future()
+        future = self._pending_replies[reply] = Future()
         self._publish(to, message, reply)
         if not self._client.is_connected:
             timeout_s = min(timeout_s, _LOST_S)
         try:
-            return answer.result(timeout_s)
+            return future.result(timeout_s)
         except TimeoutError:
             return None
         finally:
-            del self._answers[reply]
+            del self._pending_replies[reply]
 
-    def find_obstacle(self, to: str) -> str:
+    def get_connection_error(self, to: str) -> str:
         if self._client.is_connected:
             return ""
         reason = str(self._last_error or "") or "it does not answer"
-        return f"the message broker at {self._place}: {reason}"
+        return f"the message broker at {self._redacted_url}: {reason}"
 
     def close(self) -> None:
         if self._runner.is_started():
@@ -120,7 +120,7 @@ class MQWire(Wire):
             )
             for subject in (self.address, f"{self.address}.*"):
                 await self._client.subscribe(subject, cb=self._receive)
-            # The client's first ping may overtake its subscriptions, but not the second one.
+            # We flush twice because the first flush's ping may be sent before the subscriptions.
             await self._client.flush()
             await self._client.flush()
 
@@ -129,45 +129,45 @@ class MQWire(Wire):
         logger.debug("message broker: %r", error)
 
     def _publish(self, to: str, message: Message, reply: str = "") -> None:
-        publishing = self._publish_pieces(to, encode(message), reply)
+        publishing = self._publish_fragments(to, encode(message), reply)
         try:
             asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
-        except RuntimeError:  # the wire was closed
+        except RuntimeError:  # the transport was closed
             publishing.close()
 
-    async def _publish_pieces(self, to: str, frame: bytes, reply: str) -> None:
-        """Send a message in pieces, each after the length of the whole."""
-        size = self._client.max_payload - MARK_BYTES - LENGTH.size
+    async def _publish_fragments(self, to: str, frame: bytes, reply: str) -> None:
+        """Publish a message in fragments, each prefixed with the length of the whole message."""
+        size = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
         for at in range(0, len(frame), size):
-            piece = LENGTH.pack(len(frame)) + frame[at : at + size]
-            await self._client.publish(to, self._seal.mark(to + reply, piece), reply)
+            fragment = LENGTH.pack(len(frame)) + frame[at : at + size]
+            await self._client.publish(to, self._authenticator.sign(to + reply, fragment), reply)
 
-    async def _receive(self, piece: Msg) -> None:
-        """Give a message that is complete to the call that waits for it, or to the handler."""
-        # The broker itself sends a piece without data if nobody listens where the call went.
-        message = self._join(piece) if piece.data else None
-        if piece.data and message is None:
+    async def _receive(self, fragment: Msg) -> None:
+        """Process a fragment, and pass a complete message to the waiting caller or the handler."""
+        # An empty message is the broker's own notice that the request's subject has no subscriber.
+        message = self._reassemble(fragment) if fragment.data else None
+        if fragment.data and message is None:
             return
-        answer = self._answers.get(piece.subject)
-        if answer is not None and not answer.done():
-            answer.set_result(message)
-        elif message is not None and piece.subject == self.address:
-            self._pool.submit(self._answer, message, piece.reply)
+        future = self._pending_replies.get(fragment.subject)
+        if future is not None and not future.done():
+            future.set_result(message)
+        elif message is not None and fragment.subject == self.address:
+            self._pool.submit(self._reply, message, fragment.reply)
 
-    def _join(self, piece: Msg) -> Message | None:
-        """Add a piece to those before it, and return the message if it was the last one."""
-        call = piece.subject + piece.reply
-        if fault := self._seal.find_fault(call, piece.data):
-            self.dropped[fault] += 1
+    def _reassemble(self, fragment: Msg) -> Message | None:
+        """Append a fragment to its message, and return the message once it is complete."""
+        call = fragment.subject + fragment.reply
+        if rejection := self._authenticator.verify(call, fragment.data):
+            self.dropped[rejection] += 1
             return None
         frame = self._incomplete.pop(call, bytearray())
-        frame += piece.data[MARK_BYTES + LENGTH.size :]
-        if (len(frame),) == LENGTH.unpack_from(piece.data, MARK_BYTES):
+        frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
+        if (len(frame),) == LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES):
             return decode(frame)
         self._incomplete[call] = frame
         return None
 
-    def _answer(self, message: Message, reply: str) -> None:
+    def _reply(self, message: Message, reply: str) -> None:
         try:
             self._publish(reply, self._handler(message))
         except Exception:

@@ -1,4 +1,4 @@
-"""The message broker: a NATS server that people name, or one that a fit starts and stops."""
+"""The message broker: either a user-configured NATS server, or one that runs during the fit."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from pathlib import Path
 import dask
 
 from dask_dml._asynchronous.transport.sockets import open_port
-from dask_dml.errors import WireError
+from dask_dml.errors import TransportError
 
 _START_TIMEOUT_S = 20.0
-# The shell starts the server again if it dies, and ends it when its standard input is closed, so
-# also when this process was killed. The configuration comes by a pipe, as other users can read the
-# arguments of a command.
+# This script restarts the server if it dies, and kills it when standard input is closed, which also
+# happens if this process is killed. The configuration contains a secret token, so it is passed
+# through a pipe rather than as an argument, which other users could read.
 _SCRIPT = """
 (
     trap 'kill -KILL $!; wait; exit' TERM
@@ -34,9 +34,9 @@ read _; kill $!; wait
 
 @contextmanager
 def open_broker(host: str) -> Iterator[str]:
-    """Yield the URL of the broker that ``dml.mq.url`` names, or of one that runs meanwhile.
+    """Yield the URL in ``dml.mq.url`` if it is set, or else run a local broker and yield its URL.
 
-    Workers reach a local broker on ``host``, the address of this machine.
+    ``host`` is the address of this machine, at which workers can reach a local broker.
     """
     if url := dask.config.get("dml.mq.url", None):
         yield url
@@ -50,25 +50,25 @@ def open_broker(host: str) -> Iterator[str]:
 
 
 class LocalBroker:
-    """A NATS server on this machine, on a free port. Clients need the token in its URL."""
+    """A NATS server on a free local port. Clients authenticate with the token in `url`."""
 
     def __init__(self, host: str) -> None:
-        # Debian has the program in a folder that is not on the path of all users.
-        places = [os.environ.get("PATH", ""), str(Path(sys.executable).parent), "/usr/sbin"]
-        self._program = shutil.which("nats-server", path=os.pathsep.join(places))
+        # Debian installs the program in /usr/sbin, which is not on every user's PATH.
+        directories = [os.environ.get("PATH", ""), str(Path(sys.executable).parent), "/usr/sbin"]
+        self._program = shutil.which("nats-server", path=os.pathsep.join(directories))
         if self._program is None:
-            raise WireError(
+            raise TransportError(
                 "transport='mq' needs a message broker, and the program nats-server was not found. "
-                "Install it (`apt install nats-server`, `brew install nats-server`), or name a "
-                "broker that runs, as `dml.mq.url` in Dask's configuration"
+                "Install it (`apt install nats-server`, `brew install nats-server`), or set "
+                "`dml.mq.url` in Dask's configuration to the address of a running broker"
             )
         with closing(open_port(host)) as free:
             port = free.getsockname()[1]
         token = secrets.token_hex(16)
         self._address = (host, port)
-        place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        self._settings = json.dumps({"listen": place, "authorization": {"token": token}})
-        self.url = f"nats://{token}@{place}"
+        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._settings = json.dumps({"listen": endpoint, "authorization": {"token": token}})
+        self.url = f"nats://{token}@{endpoint}"
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -88,14 +88,14 @@ class LocalBroker:
             except OSError as error:
                 if time.monotonic() > deadline_s:
                     self.stop()
-                    raise WireError(
+                    raise TransportError(
                         f"{self._program} did not listen on {self._address} within "
                         f"{_START_TIMEOUT_S:g} s: {error}"
                     ) from error
                 time.sleep(0.02)
 
     def stop(self) -> None:
-        """End the server. `start` starts it again at the same URL."""
+        """Stop the server. A later call to `start` restarts it at the same URL."""
         if self._process is not None:
             self._process.communicate()
             self._process = None

@@ -1,4 +1,4 @@
-"""Messages over TCP and UDP."""
+"""The TCP and UDP transports."""
 
 from __future__ import annotations
 
@@ -17,62 +17,63 @@ from typing import Any
 from dask_dml._asynchronous.transport.message import (
     CONNECT_S,
     LENGTH,
-    MARK_BYTES,
+    MAC_HEADER_BYTES,
     Handler,
     Message,
-    Seal,
-    Wire,
+    MessageAuthenticator,
+    Transport,
     decode,
     encode,
     encode_in_pieces,
 )
-from dask_dml.errors import MessageError, WireError
+from dask_dml.errors import MessageError, TransportError
 
 logger = logging.getLogger(__name__)
 
-# A stranger who has not greeted after this time is sent away.
-_GREETING_S = 5.0
-# Bytes that are read at once: a datagram, or what a stranger sends first. If some of that were left
-# unread, the end of the connection would be an error at the other side.
-_AT_ONCE = 65_536
-# Pause before the next connection is accepted if the process has no file descriptors left.
+# A client that has not completed the handshake within this many seconds is disconnected.
+_HANDSHAKE_S = 5.0
+# Read size for a datagram or a handshake. It is large enough to consume whatever an unknown client
+# sends first, because closing a socket with unread data causes an error at the other end.
+_READ_BYTES = 65_536
+# Delay before accepting connections again after running out of file descriptors, in seconds.
 _PAUSE_S = 0.1
 
 
 def open_port(host: str) -> socket.socket:
-    """Listen on a free port of this machine."""
+    """Return a socket that listens on a free port of this machine."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, 0), family=family)
     except OSError as error:
-        raise WireError(f"no port can be opened on {host!r}: {error}") from error
+        raise TransportError(f"no port can be opened on {host!r}: {error}") from error
 
 
-class TCPCaller:
-    """Keeps connections to processes that know a key, and sends them messages.
+class TCPClient:
+    """Sends messages over pooled TCP connections to processes that share a secret key.
 
-    A thread of the receiver waits on each. That takes less time for a short message than an event
-    loop does. A connection begins with a mark of each side, which proves that it knows the key.
+    The receiver serves each connection with a blocking thread, which has lower latency for short
+    messages than an event loop. A connection starts with a handshake in which each side sends a MAC
+    to prove that it knows the key.
 
-    ``tls`` is the cluster's own for clients.
+    ``tls`` is the cluster's client-side TLS context.
     """
 
     def __init__(self, key: bytes, tls: ssl.SSLContext | None = None) -> None:
-        self._seal, self._client_tls = Seal(key), tls
+        self._authenticator, self._client_tls = MessageAuthenticator(key), tls
         self._lock = threading.Lock()
         self._is_closed = False
         self._open: set[socket.socket] = set()
         self._idle: defaultdict[str, list[socket.socket]] = defaultdict(list)  # by address
-        self._obstacles: dict[str, str] = {}
+        self._connection_errors: dict[str, str] = {}
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
-        """Send a message and return the answer; see `Wire`."""
+        """Send a message and return the reply; see `Transport.call`."""
         return self.send(to, message, timeout_s)(timeout_s)
 
     def send(
         self, to: str, message: Message, timeout_s: float
     ) -> Callable[[float], Message | None]:
-        """Send a message, and return a function that waits some seconds for the answer."""
+        """Send a message, and return a function that waits for the reply, given a timeout."""
         pieces, connection = encode_in_pieces(message), None
         with self._lock:
             if self._idle[to]:
@@ -89,30 +90,30 @@ class TCPCaller:
     def _wait(self, to: str, connection: socket.socket, timeout_s: float) -> Message | None:
         try:
             connection.settimeout(timeout_s)
-            answer = _receive(connection)
+            reply = _receive(connection)
         except (OSError, EOFError, MessageError) as error:
             self._give_up(to, connection, error)
             return None
         with self._lock:
             self._idle[to].append(connection)
-        return answer
+        return reply
 
     def _give_up(self, to: str, connection: socket.socket | None, error: Exception) -> None:
         logger.info("%s did not answer: %s", to, error)
         if connection is not None:
-            self._end(connection)
+            self._close_connection(connection)
 
-    def find_obstacle(self, to: str) -> str:
-        """Say what has kept the last call from leaving; see `Wire`."""
-        return self._obstacles.get(to, "")
+    def get_connection_error(self, to: str) -> str:
+        """Describe why the last connection attempt failed; see `Transport.get_connection_error`."""
+        return self._connection_errors.get(to, "")
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         with self._lock:
             self._is_closed = True
             connections = [*self._open]
         for connection in connections:
-            self._end(connection)
+            self._close_connection(connection)
 
     def _connect(self, to: str, timeout_s: float) -> socket.socket:
         host, port, *_ = to.split("|")
@@ -122,33 +123,34 @@ class TCPCaller:
             opened.settimeout(timeout_s)
             if self._client_tls is not None:
                 opened = self._client_tls.wrap_socket(opened, server_hostname=host)
-            hello = self._seal.mark(to, b"")
+            hello = self._authenticator.sign(to, b"")
             opened.sendall(hello)
-            if self._seal.find_fault(hello.hex(), opened.recv(MARK_BYTES)):
-                raise MessageError("the process there is not of this run")
+            if self._authenticator.verify(hello.hex(), opened.recv(MAC_HEADER_BYTES)):
+                raise MessageError("the remote process does not belong to this run")
         except (OSError, MessageError) as error:
-            # The system takes connections for a process that is slow, or stands still.
+            # The OS accepts connections even for a slow or stopped process, so a timeout during the
+            # handshake does not indicate a network problem.
             is_slow = opened is not None and isinstance(error, TimeoutError)
             if not is_slow and getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
-                self._obstacles[to] = f"port {port} of {host}: {error}"
+                self._connection_errors[to] = f"port {port} of {host}: {error}"
             if opened is not None:
                 opened.close()
             raise
-        self._obstacles.pop(to, None)
-        self._keep(opened)
+        self._connection_errors.pop(to, None)
+        self._track(opened)
         return opened
 
-    def _keep(self, connection: socket.socket) -> None:
-        """Note a connection of the run, so that `close` ends it."""
+    def _track(self, connection: socket.socket) -> None:
+        """Configure an authenticated connection, and track it so that `close` can close it."""
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.settimeout(None)
         with self._lock:
             self._open.add(connection)
         if self._is_closed:
-            self._end(connection)
+            self._close_connection(connection)
 
-    def _end(self, connection: socket.socket) -> None:
-        """Close a connection, and wake the thread that waits on it."""
+    def _close_connection(self, connection: socket.socket) -> None:
+        """Close a connection, and wake up the thread that is blocked on it."""
         with self._lock:
             self._open.discard(connection)
         with suppress(OSError):  # the other side may have closed it
@@ -156,12 +158,12 @@ class TCPCaller:
         connection.close()
 
 
-class TCPWire(TCPCaller, Wire):
-    """Answers the messages of others, besides sending them some, with TLS where the cluster has it.
+class TCPTransport(TCPClient, Transport):
+    """A TCP client that also serves incoming requests, over TLS if the cluster uses it.
 
-    - ``server_tls``, ``client_tls``: the cluster's own.
-    - ``after_answer``: called with the connection, before its thread waits for the next message.
-    - ``dropped``: number of messages that were dropped, by reason.
+    - ``server_tls``, ``client_tls``: the cluster's TLS contexts.
+    - ``after_reply``: called with the connection after each reply, before the next read.
+    - ``dropped``: an attribute that counts the dropped messages by reason.
     """
 
     def __init__(
@@ -171,10 +173,10 @@ class TCPWire(TCPCaller, Wire):
         key: bytes,
         server_tls: ssl.SSLContext | None = None,
         client_tls: ssl.SSLContext | None = None,
-        after_answer: Callable[[socket.socket], None] = lambda _: None,
+        after_reply: Callable[[socket.socket], None] = lambda _: None,
     ) -> None:
         super().__init__(key, client_tls)
-        self._handler, self._server_tls, self._after_answer = handler, server_tls, after_answer
+        self._handler, self._server_tls, self._after_reply = handler, server_tls, after_reply
         self._listener = open_port(host)
         self._open.add(self._listener)
         self.address = f"{host}|{self._listener.getsockname()[1]}"
@@ -186,43 +188,45 @@ class TCPWire(TCPCaller, Wire):
             try:
                 accepted, _ = self._listener.accept()
                 threading.Thread(
-                    target=self._answer, args=(accepted,), name="dml-tcp-answer", daemon=True
+                    target=self._serve, args=(accepted,), name="dml-tcp-answer", daemon=True
                 ).start()
             except (OSError, RuntimeError) as error:  # no file descriptors or threads are left
-                logger.info("%s accepts no connections for now: %s", self.address, error)
+                logger.info("%s temporarily cannot accept connections: %s", self.address, error)
                 time.sleep(_PAUSE_S)
 
-    def _answer(self, accepted: socket.socket) -> None:
-        """Answer the messages of one connection, if its other side belongs to the run."""
+    def _serve(self, accepted: socket.socket) -> None:
+        """Authenticate the client of a new connection, and then serve its requests."""
         try:
             if self._server_tls is not None:
                 accepted = self._server_tls.wrap_socket(
                     accepted, server_side=True, do_handshake_on_connect=False
                 )
-            accepted.settimeout(_GREETING_S)
-            hello = accepted.recv(_AT_ONCE)
-            if hello and (fault := self._seal.find_fault(self.address, hello)):
-                raise MessageError(f"it begins with {hello[:MARK_BYTES]!r}, which is {fault}")
-            accepted.sendall(self._seal.mark(hello.hex(), b""))
-            self._keep(accepted)
+            accepted.settimeout(_HANDSHAKE_S)
+            hello = accepted.recv(_READ_BYTES)
+            if hello and (rejection := self._authenticator.verify(self.address, hello)):
+                raise MessageError(
+                    f"it begins with {hello[:MAC_HEADER_BYTES]!r}, which is {rejection}"
+                )
+            accepted.sendall(self._authenticator.sign(hello.hex(), b""))
+            self._track(accepted)
             while True:
                 _send(accepted, encode_in_pieces(self._handler(_receive(accepted))))
-                self._after_answer(accepted)
+                self._after_reply(accepted)
         except EOFError:
-            pass  # the other side has closed
+            pass  # the client closed the connection
         except MessageError as error:
             self.dropped["damaged"] += 1
             logger.warning("%s ended a connection: %s", self.address, error)
         except OSError as error:
             logger.info("a connection to %s ended: %s", self.address, error)
         finally:
-            self._end(accepted)
+            self._close_connection(accepted)
 
 
 def _send(connection: socket.socket, pieces: Sequence[Any]) -> None:
     size = sum(map(len, pieces))
     pieces = LENGTH.pack(size), *pieces
-    for piece in pieces if size > _AT_ONCE else [b"".join(pieces)]:
+    for piece in pieces if size > _READ_BYTES else [b"".join(pieces)]:
         connection.sendall(piece)
 
 
@@ -243,22 +247,23 @@ def _receive_bytes(connection: socket.socket, size: int) -> bytearray:
 
 # -- UDP ------------------------------------------------------------------------------------------
 
-# Datagrams that are handled at a time.
-_MOST = 4_096
-# Datagrams that have arrived wait in a buffer of this size; the system may allow less.
+# Maximum number of queued datagrams that are handled before one TCP request.
+_MAX_DATAGRAMS = 4_096
+# Requested size of the socket's receive buffer for datagrams. The OS may grant less.
 _BUFFER_BYTES = 4_194_304
 
 
-class UDPWire(TCPWire):
-    """Sends messages that need no answer in datagrams, which may be lost; others go by TCP.
+class UDPTransport(TCPTransport):
+    """Sends messages that need no reply as datagrams, which may be lost, and others over TCP.
 
-    A datagram is handled when the next call arrives, and before it. An address has a port for each.
+    Queued datagrams are handled when the next TCP request arrives, just before that request. The
+    address contains both the TCP port and the UDP port.
     """
 
     def __init__(self, host: str, handler: Handler, key: bytes) -> None:
-        super().__init__(host, self._take_datagrams_and_answer, key)
+        super().__init__(host, self._handle_after_datagrams, key)
         self._own_handler = handler
-        self._taking = threading.Lock()
+        self._datagram_lock = threading.Lock()
         self._socket = socket.socket(self._listener.family, socket.SOCK_DGRAM)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._socket.setblocking(False)
@@ -271,18 +276,18 @@ class UDPWire(TCPWire):
             return super().call(to, message, timeout_s)
         host, _, port = to.split("|")
         try:
-            self._socket.sendto(self._seal.mark(to, encode(message)), (host, int(port)))
+            self._socket.sendto(self._authenticator.sign(to, encode(message)), (host, int(port)))
         except OSError as error:
             self.dropped["not sent"] += 1
             logger.info("a datagram to %s was not sent: %s", to, error)
         return None
 
-    def _take_datagrams_and_answer(self, message: Message) -> Message:
-        with self._taking, suppress(OSError):  # there are no more, or the wire was closed
-            for _ in range(_MOST):
-                datagram = self._socket.recv(_AT_ONCE)
-                if fault := self._seal.find_fault(self.address, datagram):
-                    self.dropped[fault] += 1
+    def _handle_after_datagrams(self, message: Message) -> Message:
+        with self._datagram_lock, suppress(OSError):  # raised if the socket is drained or closed
+            for _ in range(_MAX_DATAGRAMS):
+                datagram = self._socket.recv(_READ_BYTES)
+                if rejection := self._authenticator.verify(self.address, datagram):
+                    self.dropped[rejection] += 1
                 else:
-                    self._own_handler(decode(datagram[MARK_BYTES:]))
+                    self._own_handler(decode(datagram[MAC_HEADER_BYTES:]))
         return self._own_handler(message)

@@ -1,4 +1,5 @@
-"""Columns of any type, as the numbers and codes that models take.
+"""Encoding of table columns of any type as numeric features and category codes.
 
-`summaries` has what is learnt of a table, `choice` the decisions, and `encoders` what is applied.
+`summaries` computes statistics of a table, `select_encoder` uses them to choose an encoder for each
+column, and `encoders` transforms the values.
 """

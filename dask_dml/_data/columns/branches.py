@@ -1,4 +1,4 @@
-"""Lazy results of several transformers for the same rows, side by side."""
+"""Horizontal stacking of the lazy outputs of the branches of a `ColumnTransformer`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import pandas as pd
 from dask.delayed import Delayed, delayed
 from scipy.sparse import csr_matrix, hstack, issparse
 
-from dask_dml._data.columns.stand_ins import StandIn
+from dask_dml._data.columns.stand_ins import SurrogateSample
 from dask_dml._data.columns.target_sums import GROUP_COLUMN
 from dask_dml._data.dask_collections import (
     EncodedRows,
     FrameEncoding,
-    bind_form,
-    compose_forms,
+    bind_converter,
+    compose_converters,
+    freeze_frames,
     is_dask_frame,
     read_local_features,
-    settle_frames,
     unchanged,
     unwrap_array,
 )
@@ -31,42 +31,49 @@ from dask_dml._matrix.categorical import CategoricalBlock
 
 @dataclass(frozen=True, eq=False)
 class Features:
-    """A branch's result: ``form`` turns each partition of ``frame`` into a block like ``meta``.
+    """The lazy output of one branch of a `ColumnTransformer`.
 
-    Blocks are arrays, sparse matrices, `CategoricalBlock` or DataFrames.
+    The function ``converter`` turns each partition of ``frame`` into a block of the same type as
+    ``meta``: an array, a sparse matrix, a `CategoricalBlock` or a DataFrame.
     """
 
     frame: Any
-    form: Callable[[Any], Any] | Delayed
+    converter: Callable[[Any], Any] | Delayed
     meta: Any
-    stand_in: Any = None
+    surrogate: Any = None
 
     @classmethod
     def of_result(cls, result: Any, is_sparse: bool) -> Features:
-        """Describe the dask DataFrame or the `EncodedRows` that a transformer has returned."""
+        """Wrap the Dask DataFrame or `EncodedRows` that a transformer returned."""
         rows = unwrap_array(result, "X")
         if not isinstance(rows, EncodedRows):
             return cls(result, unchanged, result._meta)
-        table, form = rows.encoding, rows.encoding.form
+        table, converter = rows.encoding, rows.encoding.converter
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
-        if is_dask_frame(result):  # even codes become a frame if `set_output` asks for one
-            form = compose_forms(form, _as_dense)
+        if is_dask_frame(result):  # `set_output` requested a DataFrame, so codes are densified too
+            converter = compose_converters(converter, _as_dense)
         elif table.has_codes:
-            function = form.compute(scheduler="sync") if isinstance(form, Delayed) else form
+            function = (
+                converter.compute(scheduler="sync") if isinstance(converter, Delayed) else converter
+            )
             meta = function(table.frame._meta)
         elif is_sparse or table.meta is not None:
             meta = csr_matrix(meta)
-        return cls(table.frame, form, meta, table.stand_in)
+        return cls(table.frame, converter, meta, table.surrogate)
 
     def weighted(self, weight: float | None) -> Features:
-        """Return the features times a factor."""
+        """Return the features multiplied by ``weight``, or unchanged if it is None."""
         if weight is None:
             return self
-        weigh, known = partial(_weigh, weight), self.stand_in
-        if isinstance(known, StandIn):
-            columns = [*range(known.shape[1])]
-            known = known.follow(known.to_numpy() * weight, columns, known.columns).rounded()
-        return Features(self.frame, compose_forms(self.form, weigh), weigh(self.meta), known)
+        weigh, surrogate = partial(_weigh, weight), self.surrogate
+        if isinstance(surrogate, SurrogateSample):
+            columns = [*range(surrogate.shape[1])]
+            surrogate = surrogate.derive(
+                surrogate.to_numpy() * weight, columns, surrogate.columns
+            ).rounded()
+        return Features(
+            self.frame, compose_converters(self.converter, weigh), weigh(self.meta), surrogate
+        )
 
 
 def _as_dense(block: Any) -> Any:
@@ -77,19 +84,19 @@ def _weigh(weight: float, block: Any) -> Any:
     return (block.toarray() if isinstance(block, CategoricalBlock) else block) * weight
 
 
-def has_other_values(block: Any) -> bool:
+def has_non_numeric_values(block: Any) -> bool:
     """Whether a block may hold non-numeric values, such as text, categories or times."""
     dtypes = block.dtypes if isinstance(block, pd.DataFrame) else [getattr(block, "dtype", None)]
     return any(getattr(dtype, "kind", "") == "O" or non_numeric_kind(dtype) for dtype in dtypes)
 
 
 def has_integers(block: Any) -> bool:
-    """Whether a block is a DataFrame with integers, such as ids, that floats could round."""
+    """Whether a block is a DataFrame with integer columns, which a cast to float could round."""
     return isinstance(block, pd.DataFrame) and any(dtype.kind in "iu" for dtype in block.dtypes)
 
 
 def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.DataFrame:
-    """Put blocks side by side in a DataFrame, whose columns keep their types."""
+    """Stack blocks horizontally into a DataFrame, preserving the dtype of each column."""
     frames = [
         block.reset_index(drop=True)
         if isinstance(block, pd.DataFrame)
@@ -100,7 +107,7 @@ def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.
 
 
 def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
-    """Put blocks side by side: first all numbers, then all codes."""
+    """Stack blocks horizontally, with all numeric columns before all category codes."""
     coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
     numbers = [
         block.numbers if isinstance(block, CategoricalBlock) else _as_dense(_as_numbers(block))
@@ -108,7 +115,7 @@ def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
     ]
     sizes = tuple(size for block in coded for size in block.sizes)
     codes = np.hstack([block.codes for block in coded])
-    # The kernels need C order, which the values of a DataFrame do not have.
+    # The kernels need C-contiguous arrays, and the values of a DataFrame are in Fortran order.
     return CategoricalBlock(
         np.ascontiguousarray(np.hstack(numbers)), np.ascontiguousarray(codes), sizes
     )
@@ -129,16 +136,17 @@ def _as_numbers(block: Any) -> Any:
 def join_features(
     branches: Sequence[Features], table: FrameEncoding, names: Any, layout: str
 ) -> Any:
-    """Put the features of branches side by side, lazily, reading their ``table`` only once.
+    """Lazily stack the outputs of the branches, reading their input ``table`` only once.
 
-    The ``layout`` is "sparse", "codes" or "dense". Returns `EncodedRows`, or a dask DataFrame if
-    dense features are not all numbers.
+    ``layout`` is "sparse", "codes" or "dense". Returns `EncodedRows`, or a Dask DataFrame if the
+    layout is dense and some features are not numeric.
     """
     import dask.dataframe as dd
 
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
-        frames = settle_frames(*frames)  # to match the cross-fitted branch, which is settled
+        # The partitioning of a cross-fitted branch is already frozen, and the others must match it.
+        frames = freeze_frames(*frames)
     joined = dd.map_partitions(
         _join_partitions,
         *frames,
@@ -146,16 +154,18 @@ def join_features(
         align_dataframes=False,
         enforce_metadata=False,
     )
-    forms: Any = [each.form for each in branches]
-    if any(isinstance(form, Delayed) for form in forms):
-        forms = delayed(forms, pure=True)
+    converters: Any = [each.converter for each in branches]
+    if any(isinstance(converter, Delayed) for converter in converters):
+        converters = delayed(converters, pure=True)
     columns = [frame.columns for frame in frames]
     typed = None
-    if layout == "dense" and any(has_other_values(each) or has_integers(each) for each in metas):
-        form = bind_form(partial(_as_table, columns, names), forms)
+    if layout == "dense" and any(
+        has_non_numeric_values(each) or has_integers(each) for each in metas
+    ):
+        converter = bind_converter(partial(_as_table, columns, names), converters)
         meta = stack_frames(metas, joined._meta.index, names)
-        typed = joined.map_partitions(_call, form, meta=meta, enforce_metadata=False)
-        if any(map(has_other_values, metas)):
+        typed = joined.map_partitions(_call, converter, meta=meta, enforce_metadata=False)
+        if any(map(has_non_numeric_values, metas)):
             return typed
     for meta in metas:
         if isinstance(meta, pd.DataFrame):
@@ -165,16 +175,20 @@ def join_features(
     row_nbytes = meta.dtype.itemsize * meta.shape[1]
     if layout == "codes":
         row_nbytes = meta.dtype.itemsize * meta.numbers.shape[1] + 4 * len(meta.sizes)
-    known = [each.stand_in for each in branches]
-    is_known = layout == "dense" and all(isinstance(each, StandIn) for each in known)
+    surrogates = [each.surrogate for each in branches]
+    has_surrogates = layout == "dense" and all(
+        isinstance(each, SurrogateSample) for each in surrogates
+    )
     encoding = replace(
         table,
         frame=joined,
-        form=bind_form(partial(_as_block, columns, stack, meta.dtype), forms),
+        converter=bind_converter(partial(_as_block, columns, stack, meta.dtype), converters),
         columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,  # as in memory
         dtype=meta.dtype,
         row_nbytes=row_nbytes,
-        stand_in=StandIn.side_by_side(known, names, meta.dtype) if is_known else None,
+        surrogate=SurrogateSample.side_by_side(surrogates, names, meta.dtype)
+        if has_surrogates
+        else None,
         has_codes=layout == "codes",
         meta=meta if issparse(meta) else None,
     )
@@ -184,36 +198,40 @@ def join_features(
 
 
 def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
-    """Put the partitions that branches start from into one, which `_apply_forms` takes apart."""
+    """Concatenate the input partitions of all branches; `_apply_branches` splits them again."""
     names = map(str, range(sum(part.shape[1] for part in parts)))
     joined = stack_frames(parts, parts[0].index, names)
     joined.attrs = {"branches": [part.attrs for part in parts]}
     return joined
 
 
-def _apply_forms(columns: Sequence[Any], forms: Sequence[Any], joined: pd.DataFrame) -> list[Any]:
+def _apply_branches(
+    columns: Sequence[Any], converters: Sequence[Any], joined: pd.DataFrame
+) -> list[Any]:
     blocks, start = [], 0
-    notes = joined.attrs.get("branches") or [{}] * len(forms)
-    for names, form, attrs in zip(columns, forms, notes, strict=True):
+    branch_attrs = joined.attrs.get("branches") or [{}] * len(converters)
+    for names, converter, attrs in zip(columns, converters, branch_attrs, strict=True):
         part = joined.iloc[:, start : start + len(names)].set_axis(names, axis=1)
         part.attrs = attrs
-        blocks.append(form(part))
+        blocks.append(converter(part))
         start += len(names)
     return blocks
 
 
-def _as_table(columns: Sequence[Any], names: Any, forms: Sequence[Any], part: Any) -> pd.DataFrame:
-    return stack_frames(_apply_forms(columns, forms, part), part.index, names)
+def _as_table(
+    columns: Sequence[Any], names: Any, converters: Sequence[Any], part: Any
+) -> pd.DataFrame:
+    return stack_frames(_apply_branches(columns, converters, part), part.index, names)
 
 
 def _as_block(
-    columns: Sequence[Any], stack: Any, dtype: Any, forms: Sequence[Any], part: Any
+    columns: Sequence[Any], stack: Any, dtype: Any, converters: Sequence[Any], part: Any
 ) -> Any:
-    block = stack(_apply_forms(columns, forms, part))
+    block = stack(_apply_branches(columns, converters, part))
     if isinstance(block, CategoricalBlock):
         return replace(block, numbers=block.numbers.astype(dtype, copy=False))
     return block.astype(dtype, copy=False)
 
 
-def _call(part: Any, form: Callable[[Any], Any]) -> Any:
-    return form(part)
+def _call(part: Any, converter: Callable[[Any], Any]) -> Any:
+    return converter(part)

@@ -1,4 +1,4 @@
-"""Categories in the columns of frames and datasets, as the numbers that blocks of rows can have."""
+"""Conversion of categorical columns in DataFrames and datasets to numeric codes for trees."""
 
 from __future__ import annotations
 
@@ -22,46 +22,53 @@ from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml.errors import DataError
 
 
-def find_categories(X: Any, names: Sequence[str] | None, chosen: Any) -> NDArray[np.bool_] | None:
-    """Mark the columns with categories, by scikit-learn's rules; None if there are none.
+def detect_categorical_features(
+    X: Any, names: Sequence[str] | None, chosen: Any
+) -> NDArray[np.bool_] | None:
+    """Return a mask of the categorical features, or None if there are none.
 
-    The categories of a dataset are always marked.
+    ``chosen`` is interpreted like scikit-learn's ``categorical_features``. Columns that a dataset
+    stores as category codes are always categorical.
     """
     if _get_categories(X):
-        table = find_table(X)
-        marks = (find_categories(table, None, each) for each in (chosen, "from_dtype"))
-        return np.asarray(np.any([each for each in marks if each is not None], axis=0))
+        table = get_table_meta(X)
+        masks = (detect_categorical_features(table, None, each) for each in (chosen, "from_dtype"))
+        return np.asarray(np.any([each for each in masks if each is not None], axis=0))
     if is_dask_frame(X) or is_frame(X):
-        like = X._meta if is_dask_frame(X) else X.iloc[:0]
+        meta = X._meta if is_dask_frame(X) else X.iloc[:0]
     elif chosen is None or isinstance(chosen, str):
         return None
     else:
-        like = np.empty((0, np.shape(X)[1]))
-        like = like if names is None else pd.DataFrame(like, columns=[*names])
-    found: NDArray[np.bool_] | None = _check_categorical_features(like, chosen)
-    return found
+        meta = np.empty((0, np.shape(X)[1]))
+        meta = meta if names is None else pd.DataFrame(meta, columns=[*names])
+    is_categorical: NDArray[np.bool_] | None = _check_categorical_features(meta, chosen)
+    return is_categorical
 
 
 def as_table(
     block: CategoricalBlock, names: Sequence[Any], titles: Sequence[str] = ()
 ) -> pd.DataFrame:
-    """Return a block as a frame, with one column of categories for each group of indicators.
+    """Convert a block to a DataFrame, with one categorical column per group of one-hot features.
 
-    Indicators are named "title=level". By default, a title ends at the first equals sign.
+    One-hot features are named "title=category", and the title becomes the column's name. Without
+    ``titles``, it is the text before the first equals sign.
     """
     table = pd.DataFrame(block.numbers, columns=[*names[: block.numbers.shape[1]]])
     for j, (start, size) in enumerate(zip(block.offsets, block.sizes, strict=True)):
         group = [str(name) for name in names[start : start + size]]
         title = titles[j] if titles else group[0].partition("=")[0]
-        levels = [name.removeprefix(f"{title}=") for name in group]
+        categories = [name.removeprefix(f"{title}=") for name in group]
         while title in table:
             title = f"{title}: levels"
-        table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(levels))
+        table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(categories))
     return table
 
 
-def find_table(X: Any) -> Any:
-    """Return an empty frame like the rows of a dataset with categories; other rows as they are."""
+def get_table_meta(X: Any) -> Any:
+    """Return an empty DataFrame with the columns and dtypes of a dataset that has categories.
+
+    Any other input is returned unchanged.
+    """
     categories = _get_categories(X)
     if not categories:
         return X
@@ -71,48 +78,49 @@ def find_table(X: Any) -> Any:
 
 
 def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
-    """Return the levels of each column that a dataset, or a selection of its rows, has as codes."""
+    """Return the categories of each column that a dataset (or a row selection) stores as codes."""
     if not hasattr(X, "feature_names") or hasattr(X, "owners"):
         return {}
     return getattr(getattr(X, "dataset", X), "categories", {})
 
 
 @dataclass(frozen=True)
-class FrameLevels:
-    """Names of the levels in some columns of a frame, by the numbers of the columns.
+class FrameCategories:
+    """The category names of a DataFrame's categorical columns, keyed by column position.
 
-    The place of a level among them stands for it in blocks of rows. Missing and new levels are NaN.
+    A category is encoded as its index in the list. Missing and unseen categories become NaN.
     """
 
     names: Mapping[int, Sequence[str]]
 
     @classmethod
     def learn(cls, X: Any, is_category: NDArray[np.bool_] | None) -> Self:
-        """Find the levels of the columns with categories, unless these are numbers already.
+        """Collect the categories of the categorical columns that are not already numeric.
 
-        Dask computes them if it does not know them. DataError names columns with other text.
+        Unknown categories of a Dask DataFrame are computed. Raises DataError if a column that is
+        not marked as categorical contains text.
         """
         if not (is_dask_frame(X) or is_frame(X)):
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
             X = pd.DataFrame(X)
-        like, columns = X._meta if is_dask_frame(X) else X, []
-        for column, name in enumerate(like.columns):
-            kind = type_of(like.iloc[:, column])
+        meta, columns = X._meta if is_dask_frame(X) else X, []
+        for column, name in enumerate(meta.columns):
+            kind = type_of(meta.iloc[:, column])
             if is_category is not None and is_category[column]:
-                if kind not in NUMERIC or isinstance(like.dtypes.iloc[column], pd.CategoricalDtype):
+                if kind not in NUMERIC or isinstance(meta.dtypes.iloc[column], pd.CategoricalDtype):
                     columns.append(column)
             elif kind in ("text", "mixed"):
                 raise DataError(
-                    f"column {name!r} holds text, and trees take numbers and categories: make it a "
-                    f"category with X.astype({{{name!r}: 'category'}}), or put "
+                    f"column {name!r} holds text, but trees need numeric or categorical features: "
+                    f"convert it with X.astype({{{name!r}: 'category'}}), or put "
                     "TableVectorizer(for_trees=True) before the model"
                 )
         if is_dask_frame(X):
-            names = [like.columns[column] for column in columns]
-            like = X.categorize(names, index=False)._meta
-        levels = {column: factorise(like.iloc[:, column])[1] for column in columns}
-        return cls({column: as_text(each).to_pylist() for column, each in levels.items()})
+            names = [meta.columns[column] for column in columns]
+            meta = X.categorize(names, index=False)._meta
+        categories = {column: factorise(meta.iloc[:, column])[1] for column in columns}
+        return cls({column: as_text(each).to_pylist() for column, each in categories.items()})
 
     @cached_property
     def _codes(self) -> dict[int, dict[str, int]]:
@@ -121,12 +129,12 @@ class FrameLevels:
             for column, names in self.names.items()
         }
 
-    def has_indicators(self, X: Any) -> bool:
-        """Whether rows have a column for each level, which `encode` joins into one."""
+    def is_one_hot_encoded(self, X: Any) -> bool:
+        """Whether X has one-hot features, which `encode` collapses into one column per group."""
         return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
 
     def encode(self, X: Any) -> Any:
-        """Return rows with numbers in place of levels; lazily if the rows are lazy."""
+        """Replace the categories in X by their codes; the result is lazy if X is."""
         if not self.names:
             return X
         if is_dask_frame(X):
@@ -137,8 +145,8 @@ class FrameLevels:
             X = as_table(X, [*X.columns])
         if is_dask_collection(X) or hasattr(X, "feature_names"):
             raise DataError(
-                f"X is a {type(X).__name__}, and the model was fitted on a table with categories: "
-                "give a DataFrame with the columns of the fit"
+                f"X is a {type(X).__name__}, but the model was fitted on a table with categorical "
+                "columns: pass a DataFrame with the same columns as in fit"
             )
         frame = X.copy(deep=False) if is_frame(X) else pd.DataFrame(X)
         for column, codes in self._codes.items():
@@ -146,38 +154,42 @@ class FrameLevels:
                 break  # the number of columns is checked later
             values: Any = frame.iloc[:, column]
             values = list(values) if len(frame) <= FEW_ROWS else values
-            found = read_codes(values, codes, NO_CATEGORY, NO_CATEGORY).astype(np.float32)
-            found[found == NO_CATEGORY] = np.nan
-            if np.isnan(found).all():
+            encoded = read_codes(values, codes, NO_CATEGORY, NO_CATEGORY).astype(np.float32)
+            encoded[encoded == NO_CATEGORY] = np.nan
+            if np.isnan(encoded).all():
                 self._refuse_codes(frame.iloc[:, column], column)
-            frame.isetitem(column, found)
+            frame.isetitem(column, encoded)
         return frame
 
     def _refuse_codes(self, values: pd.Series[Any], column: int) -> None:
-        """Refuse numbers in place of text, which would all count as missing."""
-        levels = pd.Series(self.names[column], dtype=object)
+        """Raise if a column that was text in fit is now numeric; all its values would be NaN."""
+        categories = pd.Series(self.names[column], dtype=object)
         has_numbers = values.dtype.kind in "iuf" and values.notna().any()
-        if has_numbers and len(levels) and pd.to_numeric(levels, errors="coerce").isna().all():
+        if (
+            has_numbers
+            and len(categories)
+            and pd.to_numeric(categories, errors="coerce").isna().all()
+        ):
             raise DataError(
-                f"column {values.name!r} holds numbers, and had categories such as {levels[0]!r} "
-                "in the fit: give the categories themselves, and not their codes"
+                f"column {values.name!r} is numeric, but had categories such as {categories[0]!r} "
+                "during fit: pass the categories themselves, not their codes"
             )
 
     def _encode_dataset(self, dataset: Any) -> Any:
-        """Return a dataset with one column of numbers for each group of indicators."""
-        names, X, found = [*find_table(dataset).columns], dataset.X, copy(dataset)
+        """Return a copy of a dataset with one column of codes per group of one-hot features."""
+        names, X, encoded = [*get_table_meta(dataset).columns], dataset.X, copy(dataset)
         encode: Any = partial(
             self._encode_block, dataset.feature_names, [*_get_categories(dataset)]
         )
         chunks, meta = (X.chunks[0], (len(names),)), np.empty((0, 0))
-        vars(found).update(
+        vars(encoded).update(
             X=X.map_blocks(encode, chunks=chunks, meta=meta),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
             n_columns=len(names),
             shape=(dataset.n_rows, len(names)),
         )
-        return found
+        return encoded
 
     def _encode_block(self, names: Sequence[str], titles: Sequence[str], block: Any) -> Any:
         return np.asarray(self.encode(as_table(block, names, titles)), np.float64)

@@ -1,4 +1,4 @@
-"""The calendar features that a training period can identify, and their values outside of it.
+"""Which calendar features a training period can identify, and how they are extrapolated.
 
 A running count of days is nearly collinear with the one-hot year and month. Its slope is then
 identified only by variation within months, and the one-hot coefficients offset it, so predictions
@@ -15,19 +15,19 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-Days: TypeAlias = NDArray[np.float64]  # since 1970, with NaN for missing times
+Days: TypeAlias = NDArray[np.float64]  # days since 1970, with NaN for missing times
 Times: TypeAlias = NDArray[np.datetime64]
 
 YEAR_DAYS = 365.25
-# Names of the features that are numbers.
+# Names of the numeric (not one-hot) calendar features.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
-# Shortest training period, in calendar days, for which a part's effect is extrapolated. The day of
-# the month needs two cycles, since within one it cannot be distinguished from a trend.
+# The shortest training period, in calendar days, from which the effect of each date part is
+# extrapolated. The day of the month needs two cycles, since within one it looks like a trend.
 _CYCLE_DAYS = {"hour": 2, "weekday": 7, DAY_OF_MONTH: 59, "month": 364}
 # Separating a trend from seasonality takes two whole years.
 _TREND_DAYS = 2 * _CYCLE_DAYS["month"]
-# Test rows of a random split may fall just outside the period. The margin for them is this many
-# times the mean gap between consecutive training times.
+# Test samples from a random split may fall just outside the training period, so the period has a
+# margin of this many times the mean gap between consecutive training times.
 _MARGIN_GAPS = 3
 _DAY_US = 86_400e6
 
@@ -38,7 +38,7 @@ def as_days(times: Times) -> Days:
 
 
 def time_parts(times: Times) -> dict[str, NDArray[np.int64]]:
-    """Return year, month from 1, weekday from 0 for Monday, hour, and day of the month from 1."""
+    """Return the year, month (1-12), weekday (0 is Monday), hour and day of the month (1-31)."""
     days, months = times.astype("M8[D]"), times.astype("M8[M]")
     return {
         "year": times.astype("M8[Y]").astype(np.int64) + 1970,
@@ -50,15 +50,15 @@ def time_parts(times: Times) -> dict[str, NDArray[np.int64]]:
 
 
 def years_of(days: Days) -> NDArray[np.int64]:
-    """Return the calendar years of finite days."""
+    """Return the calendar year of each value, given as a finite number of days since 1970."""
     return np.floor(days).astype("M8[D]").astype("M8[Y]").astype(np.int64) + 1970
 
 
 @dataclass(frozen=True)
 class TrainingPeriod:
-    """The first and the last training time in days since 1970.
+    """The time span of the training data, in days since 1970.
 
-    Times up to ``margin`` days outside of it count as its ends.
+    Times up to ``margin`` days outside the span are clipped to its nearest end.
     """
 
     first: float
@@ -67,7 +67,7 @@ class TrainingPeriod:
 
     @classmethod
     def of_rows(cls, first: float, last: float, n_rows: int) -> TrainingPeriod:
-        """Make the period from the range and the number of the training times."""
+        """Create the period from the earliest and latest training time and the number of rows."""
         return cls(first, last, _MARGIN_GAPS * (last - first) / n_rows)
 
     @property
@@ -76,14 +76,14 @@ class TrainingPeriod:
         return int(self.last // 1 - self.first // 1) + 1
 
     def repeats(self, part: str) -> bool:
-        """Whether the period is long enough for a part's effect to apply outside of it."""
+        """Whether the period is long enough to extrapolate the effect of a date part."""
         return self.n_days >= _CYCLE_DAYS[part]
 
     def counterparts(self, days: Days) -> Days:
         """Map each time to its counterpart in the training period.
 
-        Outside the period, that is the same date in the nearest training year. If the period is
-        shorter than a year, it is NaN.
+        A time outside the period maps to the same date in the nearest training year, or to NaN if
+        the period is shorter than a year.
         """
         nearest = np.clip(days, self.first, self.last)
         beyond = days - nearest
@@ -96,14 +96,16 @@ class TrainingPeriod:
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
-        """Choose the numeric features, given the parts that vary in the training rows."""
+        """Choose the numeric features, given the date parts that vary in the training data."""
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
         return [TREND] * (self.n_days >= _TREND_DAYS) + [DAY_OF_MONTH] * (DAY_OF_MONTH in varying)
 
     def choose_cycles(self, parts: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
-        """Choose the parts whose effects apply outside the period."""
-        return {part: own for part, own in parts.items() if part != "year" and self.repeats(part)}
+        """Select the date parts whose effects can be extrapolated beyond the period."""
+        return {
+            part: values for part, values in parts.items() if part != "year" and self.repeats(part)
+        }
 
 
 def _move_by_years(days: Days, years: Days) -> Days:

@@ -1,13 +1,13 @@
-"""Encoders: each turns a column of a table into numbers, codes of categories, or both.
+"""Encoders, each of which turns one column of a table into numeric features, codes, or both.
 
-An encoder is plain data, which JSON can hold. Its features are ``numbers``, by their names, and
-``groups``: for each column of codes, the names of its categories. ``expected`` says what later rows
-should have, such as "numbers like 4.50".
+An encoder is a JSON-serializable dataclass. Its ``numbers`` are the names of its numeric features.
+Its ``groups`` hold, for each column of category codes, the names of the one-hot features that the
+codes represent. ``expected`` describes valid input for use in messages, as in "numbers like 4.50".
 
-``encode(values, numbers, codes)`` fills the encoder's columns of the numbers, which hold 0, and of
-the codes, which hold `NO_CATEGORY`. It returns a mask of the rows whose value is missing,
-unreadable, or a category without a feature. A `TableEncoder` has an encoder for each column of a
-table.
+``encode(values, numbers, codes)`` writes into the encoder's columns of ``numbers`` (initially 0)
+and ``codes`` (initially `NO_CATEGORY`). It returns a mask of the rows whose value is missing,
+cannot be parsed, or is a category without its own feature. A `TableEncoder` combines the encoders
+of all columns of a table.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from numpy.typing import NDArray
 
 from dask_dml._data.columns import dates
 from dask_dml._data.columns.dates import DAY_OF_MONTH, DAYS, TREND, TrainingPeriod
-from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberForm
+from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.dtypes import (
     ANY_FORM,
     Column,
-    level_name,
+    category_name,
     plain_name,
     read_codes,
     read_floats,
@@ -41,28 +41,28 @@ from dask_dml.errors import DataError
 if TYPE_CHECKING:
     import pandas as pd
 
-# Arrays of shape (n, m) and (n, c), and of n rows.
+# Numeric features (n_rows, n_numbers), category codes (n_rows, n_groups) and a mask (n_rows,).
 Numbers: TypeAlias = NDArray[Any]
 Codes: TypeAlias = NDArray[np.int32]
-Rows: TypeAlias = NDArray[np.bool_]
+RowMask: TypeAlias = NDArray[np.bool_]
 
-# Very skewed numbers are cut at this many deviations from their mean. Their logarithm goes on, and
-# Newton's method would need many steps with larger numbers.
-LARGEST = 5.0
+# Highly skewed columns are clipped at this many standard deviations from the mean, since larger
+# values slow down Newton's method. The logarithm feature is not clipped, so it covers the tails.
+_CLIP_STDS = 5.0
 MISSING, OTHER = "missing", "other"
-# Up to this many rows, lists of Python values are read sooner than pandas columns.
+# Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
-# Mean and deviation of the day of the month.
+# Mean and standard deviation of the day of the month.
 _MEAN_DAY, _DAY_DEVIATION = 15.7, 8.8
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
 @dataclass(frozen=True)
 class Logarithm:
-    """asinh((x - origin) / spread), scaled to mean 0 and deviation 1.
+    """The transform asinh((x - origin) / spread), standardized to zero mean and unit variance.
 
     It is nearly linear close to the origin and logarithmic far from it, on both sides. ``center``
-    and ``scale`` are the mean and the deviation before scaling.
+    and ``scale`` are the mean and standard deviation before standardization.
     """
 
     origin: float
@@ -71,32 +71,32 @@ class Logarithm:
     scale: float = 1.0
 
     def __call__(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Transform finite numbers; others stay NaN or infinite."""
-        found = np.arcsinh((values - self.origin) / self.spread)
-        return (found - self.center) / self.scale
+        """Transform the values; NaN and infinity pass through."""
+        transformed = np.arcsinh((values - self.origin) / self.spread)
+        return (transformed - self.center) / self.scale
 
 
-def _find_sorted(known: NDArray[Any], values: NDArray[Any]) -> NDArray[np.intp]:
-    """Return the places of values among sorted ones, and `NO_CATEGORY` for others."""
+def _lookup_sorted(known: NDArray[Any], values: NDArray[Any]) -> NDArray[np.intp]:
+    """Return the index of each value in the sorted array ``known``, or `NO_CATEGORY` if absent."""
     at = np.minimum(np.searchsorted(known, values), len(known) - 1)
     return np.where(known[at] == values, at, NO_CATEGORY)
 
 
-def name_ranges(label: str, edges: Sequence[str]) -> list[str]:
-    """Name the ranges between edges, such as x<3, x=[3, 7) and x>=7."""
+def name_bins(label: str, edges: Sequence[str]) -> list[str]:
+    """Return feature names for the bins between ``edges``, such as x<3, x=[3, 7) and x>=7."""
     between = [f"{label}=[{low}, {high})" for low, high in pairwise(edges)]
     return [f"{label}<{edges[0]}", *between, f"{label}>={edges[-1]}"]
 
 
 @dataclass(frozen=True)
 class NumberEncoder:
-    """A number with mean 0 and deviation 1, where missing values become 0, the mean.
+    """Standardizes a numeric column and imputes missing values with 0, the mean.
 
-    With ``logarithm``, that of the number is a second feature, and the first is cut. With
-    ``has_missing``, a category marks missing values. Numbers of which there are few have a category
-    for each of the ``levels``, too, and others may have one for each range between ``edges``.
-    ``form`` is that of numbers in text. If the encoder ``is_plain``, numbers stay as they are, and
-    missing ones are NaN.
+    With ``logarithm``, the log-transformed value is a second feature and the first is clipped. With
+    ``has_missing``, a one-hot feature marks missing values. A column with few distinct values also
+    gets a one-hot feature for each of its ``categories``; other columns may get one for each bin
+    between ``edges``. ``form`` is the format used to parse text. If ``is_plain`` is set, values
+    pass through unscaled and missing ones are NaN.
     """
 
     column: str
@@ -104,8 +104,8 @@ class NumberEncoder:
     scale: float
     logarithm: Logarithm | None = None
     has_missing: bool = False
-    levels: Sequence[float] = ()
-    form: NumberForm = ANY_FORM
+    categories: Sequence[float] = ()
+    form: NumberFormat = ANY_FORM
     is_plain: bool = False
     edges: Sequence[float] = ()
 
@@ -117,23 +117,23 @@ class NumberEncoder:
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
-        names = [f"{self.column}={level_name(level)}" for level in self.levels]
+        names = [f"{self.column}={category_name(category)}" for category in self.categories]
         if self.edges:
-            names = name_ranges(self.column, [*map(level_name, self.edges)])
+            names = name_bins(self.column, [*map(category_name, self.edges)])
         if self.has_missing:
             names.append(f"{self.column}={MISSING}")
         return [names] if names else []
 
     @property
-    def orders(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """For each column of codes, its label and the lowest value of each code, in order."""
-        return [(self.column, [*map(level_name, self.levels or [-np.inf, *self.edges])])]
+    def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
+        """The label of each column of codes, and the lowest value of each code in that column."""
+        return [(self.column, [*map(category_name, self.categories or [-np.inf, *self.edges])])]
 
     @cached_property
     def _codes(self) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
-        """The levels in double and in single precision, in order, and their codes."""
-        single = {float(np.float32(x)): code for code, x in enumerate(self.levels) if x % 1.0}
-        codes = single | {x: code for code, x in enumerate(self.levels)}
+        """The sorted categories, as both float64 and rounded to float32, and the code of each."""
+        single = {float(np.float32(x)): code for code, x in enumerate(self.categories) if x % 1.0}
+        codes = single | {x: code for code, x in enumerate(self.categories)}
         known = sorted(codes)
         return np.array(known), np.array([codes[x] for x in known], np.int32)
 
@@ -143,45 +143,46 @@ class NumberEncoder:
             return "durations like '0 days 01:30:00' or '90min'"
         return f"numbers like {self.center:.2f}"
 
-    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
-        found = read_floats(values, self.form)
+    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
+        parsed = read_floats(values, self.form)
         if self.is_plain:
-            numbers[:, 0] = found
-            return np.isnan(found)
-        is_missing = ~np.isfinite(found)
+            numbers[:, 0] = parsed
+            return np.isnan(parsed)
+        is_missing = ~np.isfinite(parsed)
         has_missing = bool(is_missing.any())
-        if self.edges:  # in single precision, which later rows may have
+        if self.edges:  # compare in float32, since the input to transform may be float32
             edges = np.array(self.edges, np.float32)
-            at = np.searchsorted(edges, found.astype(np.float32), side="right")
+            at = np.searchsorted(edges, parsed.astype(np.float32), side="right")
             codes[:, 0] = np.where(is_missing, NO_CATEGORY, at)
         if has_missing and self.has_missing:
             codes[is_missing, 0] = len(self.groups[0]) - 1
-        if self.levels:
+        if self.categories:
             known, codes_of_known = self._codes
-            at = _find_sorted(known, found)
+            at = _lookup_sorted(known, parsed)
             codes[:, 0] = np.where(at >= 0, codes_of_known[at], codes[:, 0])
-        scaled = [(found - self.center) / self.scale]
-        if self.logarithm is not None or self.levels:
-            np.clip(scaled[0], -LARGEST, LARGEST, out=scaled[0])
+        scaled = [(parsed - self.center) / self.scale]
+        if self.logarithm is not None or self.categories:
+            np.clip(scaled[0], -_CLIP_STDS, _CLIP_STDS, out=scaled[0])
         if self.logarithm is not None:
-            scaled.append(self.logarithm(found))
+            scaled.append(self.logarithm(parsed))
         for j, column in enumerate(scaled):
             if has_missing:
                 column[is_missing] = 0.0
             numbers[:, j] = column
-        return is_missing & ~np.isinf(found)
+        return is_missing & ~np.isinf(parsed)
 
 
 @dataclass(frozen=True)
-class LevelEncoder:
-    """Codes of the levels, and of "other" and "missing" if rows of the fit had them.
+class CategoryEncoder:
+    """Encodes categories as codes, plus "other" and "missing" if the training data had such rows.
 
-    A new level counts as "other". A missing value does so too, if none was missing in the fit. If
-    the encoder ``is_dense``, each level is a number, 1 in its rows, and NaN where it is missing.
+    Unseen categories map to "other". So do missing values if the training data had none. If
+    ``is_dense`` is set, the output is a dense one-hot encoding instead, with NaN in the rows that
+    have no category.
     """
 
     column: str
-    levels: Sequence[str]
+    categories: Sequence[str]
     has_other: bool = False
     has_missing: bool = False
     is_dense: bool = False
@@ -200,53 +201,56 @@ class LevelEncoder:
     @cached_property
     def _codes(self) -> dict[str, int]:
         extra = [OTHER] * self.has_other + [MISSING] * self.has_missing
-        return {name: code for code, name in enumerate([*self.levels, *extra])}
+        return {name: code for code, name in enumerate([*self.categories, *extra])}
 
     @cached_property
-    def _codes_read(self) -> dict[str, int]:
-        """Codes by what later rows may have: 1067 for "01067", or "" for a missing value."""
-        plain = [plain_name(name) for name in self.levels]
+    def _codes_by_spelling(self) -> dict[str, int]:
+        """The code of each accepted spelling, such as 1067 for "01067" or "" for missing."""
+        plain = [plain_name(name) for name in self.categories]
         counts = Counter(plain)
         of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
         missing = self._codes.get(MISSING, self._codes.get(OTHER, NO_CATEGORY))
-        # Summaries count booleans as numbers.
+        # Column summaries record booleans as 0 and 1, so "False" and "True" map to those codes.
         flags = {str(bool(n)): of_plain[str(n)] for n in (0, 1) if str(n) in of_plain}
         return dict.fromkeys(MISSING_MARKS, missing) | flags | of_plain | self._codes
 
-    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
+    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         other = self._codes.get(OTHER, NO_CATEGORY)
         missing = self._codes.get(MISSING, other)
-        found = read_codes(values, self._codes_read, other, missing)
+        encoded = read_codes(values, self._codes_by_spelling, other, missing)
         if self.is_dense:
-            numbers[:] = found[:, None] == np.arange(len(self.levels))
-            numbers[found == NO_CATEGORY] = np.nan
+            numbers[:] = encoded[:, None] == np.arange(len(self.categories))
+            numbers[encoded == NO_CATEGORY] = np.nan
         else:
-            codes[:, 0] = found
-        return (found < 0) | (found >= len(self.levels))
+            codes[:, 0] = encoded
+        return (encoded < 0) | (encoded >= len(self.categories))
 
 
 @dataclass(frozen=True)
 class Interval:
-    """The days since the time in the column ``start``, scaled to mean 0 and deviation 1."""
+    """The number of days since the time in the column ``start``, standardized."""
 
     start: str
     center: float
     scale: float
 
     def __call__(self, start: dates.Times, end: dates.Times) -> NDArray[np.float64]:
-        """Return the scaled days between times; 0 if one is missing."""
+        """Return the standardized days from ``start`` to ``end``, or 0 if either is missing."""
         return np.nan_to_num((dates.as_days(end) - dates.as_days(start) - self.center) / self.scale)
 
 
 @dataclass(frozen=True)
 class TimeEncoder:
-    """One-hot codes of the parts of a time, and the numeric features in ``slopes``; see `dates`.
+    """Encodes a datetime column as one-hot date parts and numeric ``slopes``; see `dates`.
 
-    ``parts`` has the years, months, weekdays and hours that have a category, and ``form`` is that
-    of text. Each of the ``periods``, which begin so many days after the first and are equally long,
-    may have one, too. Outside the ``training`` period, only features that it can identify have a
-    value; without one, all do. ``center`` and ``scale`` are the mean and deviation of the days. If
-    the encoder ``is_plain``, the parts are numbers, days are not scaled, and missing times are NaN.
+    ``parts`` lists the years, months, weekdays and hours that get a one-hot feature. ``periods``
+    optionally adds a feature for each of several equally long time bins, and holds their start in
+    days after ``first``. ``form`` is the format used to parse text. ``center`` and ``scale`` are
+    the mean and standard deviation of the times, in days.
+
+    Outside the ``training`` period, only features that can be extrapolated are set; if ``training``
+    is None, all are. If ``is_plain`` is set, date parts are numeric features, days are not scaled,
+    and missing times are NaN.
     """
 
     column: str
@@ -267,7 +271,7 @@ class TimeEncoder:
 
     @cached_property
     def numbers(self) -> Sequence[str]:
-        if self.is_plain:  # LightGBM refuses names with a colon
+        if self.is_plain:  # LightGBM rejects feature names that contain a colon
             return [f"{self.column}.{part}" for part in (*self.parts, "days")]
         names = [f"days since {self.first}" if each == DAYS else each for each in self.slopes]
         names += [f"days after {self.interval.start}"] if self.interval else []
@@ -277,24 +281,27 @@ class TimeEncoder:
     def groups(self) -> Sequence[Sequence[str]]:
         if self.is_plain:
             return ()
-        orders = self.orders
-        found = [
+        orders = self.ordered_groups
+        groups = [
             [f"{label}={name}" for name in names] for label, names in orders[: len(self.parts)]
         ]
-        found += [name_ranges(label, days[1:]) for label, days in orders[len(self.parts) :]]
-        return [*found, [f"{self.column}={MISSING}"]] if self.has_missing else found
+        groups += [name_bins(label, days[1:]) for label, days in orders[len(self.parts) :]]
+        return [*groups, [f"{self.column}={MISSING}"]] if self.has_missing else groups
 
     @property
-    def orders(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """For each column of codes, its label and the names of the codes, in order."""
-        found = [
-            (f"{self.column}: {part}", [WEEKDAYS[x] if part == "weekday" else str(x) for x in own])
-            for part, own in self.parts.items()
+    def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
+        """The label of each column of codes, and the names of its codes in order."""
+        orders = [
+            (
+                f"{self.column}: {part}",
+                [WEEKDAYS[x] if part == "weekday" else str(x) for x in values],
+            )
+            for part, values in self.parts.items()
         ]
         if self.periods:
             starts = np.datetime64(self.first, "D") + np.array(self.periods)
-            found.append((self.column, starts.astype(str).tolist()))
-        return found
+            orders.append((self.column, starts.astype(str).tolist()))
+        return orders
 
     @property
     def expected(self) -> str:
@@ -302,10 +309,10 @@ class TimeEncoder:
         return f"times like {first.strftime('%Y-%m-%d' if self.form == ISO else self.form)}"
 
     def read(self, values: Column) -> dates.Times:
-        """Parse values as local times; unreadable ones become NaT."""
+        """Parse values as local times; values that cannot be parsed become NaT."""
         return read_times(values, self.zone, self.form)
 
-    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
+    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         times = self.read(values)
         missing, days = np.isnat(times), dates.as_days(times)
         parts = dates.time_parts(np.where(missing, np.datetime64(0, "us"), times))
@@ -321,17 +328,17 @@ class TimeEncoder:
             if slope == DAYS:
                 scaled = (inside - self.center) / self.scale
             elif slope == TREND:
-                # A penalty shares the trend between this number and the categories of the years.
-                # With a deviation of 2, the number gets about nine tenths of it.
+                # Regularization splits the trend between this feature and the one-hot years. With
+                # a standard deviation of 2, this feature gets about 90 % of it.
                 years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
                 scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
             else:
                 scaled = (parts[DAY_OF_MONTH] - _MEAN_DAY) / _DAY_DEVIATION
             numbers[:, j] = np.where(is_unknown if slope == DAYS else missing, 0.0, scaled)
         cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
-        for group, (part, values_of_fit) in enumerate(self.parts.items()):
-            own = dates.years_of(np.nan_to_num(inside)) if part == "year" else parts[part]
-            at = _find_sorted(np.array(values_of_fit), own)
+        for group, (part, training_values) in enumerate(self.parts.items()):
+            part_values = dates.years_of(np.nan_to_num(inside)) if part == "year" else parts[part]
+            at = _lookup_sorted(np.array(training_values), part_values)
             codes[:, group] = np.where(missing if part in cycles else is_unknown, NO_CATEGORY, at)
         if self.periods:
             at = (inside - np.datetime64(self.first, "D").astype(int)) // self.periods[1]
@@ -344,7 +351,7 @@ class TimeEncoder:
 
 @dataclass(frozen=True)
 class WordEncoder:
-    """Counts of hashed words in ``width`` numbers, scaled to length 1 for each row."""
+    """Encodes free text as ``width`` hashed word counts, with each row scaled to unit L2 norm."""
 
     column: str
     width: int
@@ -357,28 +364,28 @@ class WordEncoder:
     def numbers(self) -> Sequence[str]:
         return [f"{self.column}: words {j}" for j in range(self.width)]
 
-    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> Rows:
+    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         from sklearn.feature_extraction.text import HashingVectorizer
 
         hashing = HashingVectorizer(n_features=self.width, dtype=np.float32)
         texts = [value if isinstance(value, str) else "" for value in values]
-        if texts:  # scikit-learn refuses an empty list
+        if texts:  # scikit-learn rejects an empty list
             numbers[:] = hashing.transform(texts).toarray()
         return np.array([not text for text in texts], bool)
 
 
-Encoder: TypeAlias = NumberEncoder | LevelEncoder | TimeEncoder | WordEncoder
+Encoder: TypeAlias = NumberEncoder | CategoryEncoder | TimeEncoder | WordEncoder
 # A callback that receives each encoded column and the mask of its rows without a usable value.
-Inspector: TypeAlias = Callable[[Encoder, Column, Rows], None]
+Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
 
 
 def encoder_from_json(saved: Mapping[str, Any]) -> Encoder:
-    """Make an encoder of its kind and its fields, as JSON holds them."""
+    """Rebuild an encoder from the JSON form of its ``kind`` and its fields."""
     fields = dict(saved)
     kinds: dict[str, Any] = {cls.kind: cls for cls in get_args(Encoder)}
     cls = kinds[fields.pop("kind")]
     if cls is NumberEncoder:
-        fields["form"] = NumberForm(**fields["form"])
+        fields["form"] = NumberFormat(**fields["form"])
         fields["logarithm"] = fields["logarithm"] and Logarithm(**fields["logarithm"])
     for name, part in (("training", TrainingPeriod), ("interval", Interval)):
         if fields.get(name):
@@ -389,88 +396,91 @@ def encoder_from_json(saved: Mapping[str, Any]) -> Encoder:
 
 @dataclass(frozen=True, eq=False)
 class NamedBlock(CategoricalBlock):
-    """Encoded rows with the names of their columns; NumPy and scikit-learn see an array."""
+    """An encoded block with feature names, which NumPy and scikit-learn treat as an array."""
 
     columns: pd.Index[str]
 
     @property
     def plain(self) -> CategoricalBlock | NDArray[Any]:
-        """The rows without names; an array if all columns are numbers."""
+        """The block without feature names, or a plain array if all features are numeric."""
         if not self.sizes:
             return self.numbers
         return CategoricalBlock(self.numbers, self.codes, self.sizes)
 
     def __mul__(self, factor: Any) -> NDArray[Any]:
-        """Scale the features, as ``transformer_weights`` of scikit-learn does."""
+        """Scale the features; scikit-learn calls this to apply ``transformer_weights``."""
         scaled: NDArray[Any] = self.toarray() * factor
         return scaled
 
     def __getitem__(self, key: Any) -> Any:
-        """Select rows, which keep their names, or values; scikit-learn gives ``rows, ...``."""
+        """Index the block; a selection of rows keeps the feature names."""
+        # scikit-learn selects rows with ``X[rows, ...]``.
         if isinstance(key, tuple) and len(key) == 2 and key[1] is Ellipsis:
             key = key[0]
-        found = super().__getitem__(key)
-        if isinstance(found, CategoricalBlock):
-            return NamedBlock(found.numbers, found.codes, found.sizes, self.columns)
-        return found
+        selection = super().__getitem__(key)
+        if isinstance(selection, CategoricalBlock):
+            return NamedBlock(selection.numbers, selection.codes, selection.sizes, self.columns)
+        return selection
 
 
 @dataclass(frozen=True)
-class Side:
-    """Coarse levels of a column of codes, one of two in a pair.
+class CoarseColumn:
+    """One of the two columns of an interaction, with its categories merged into coarser ones.
 
-    ``places`` has the coarse level of each code, and at last that of rows without a category. It is
-    the number of ``names`` for codes that have none.
+    ``names`` are the coarse categories. ``coarse_codes`` maps each original code to an index into
+    ``names``, or to ``len(names)`` if it has no coarse category. Its last entry is for rows with
+    `NO_CATEGORY`.
     """
 
     column: int
     label: str
     names: Sequence[str]
-    places: Sequence[int]
+    coarse_codes: Sequence[int]
 
 
 @dataclass(frozen=True)
 class Pair:
-    """Categories for combinations of the coarse levels of two columns of codes.
+    """An interaction: one-hot features for combinations of the coarse categories of two columns.
 
-    ``cells`` are the combinations that have one, counted row by row in the table of all.
+    ``cells`` lists the combinations that get a feature, as flat (row-major) indices into the
+    contingency table of the two columns.
     """
 
-    first: Side
-    second: Side
+    first: CoarseColumn
+    second: CoarseColumn
     cells: Sequence[int]
 
     @cached_property
     def names(self) -> Sequence[str]:
-        """Names of the categories."""
+        """Names of the one-hot features."""
         first, second = self.first.names, self.second.names
-        places = (divmod(cell, len(second) + 1) for cell in self.cells)
-        return [f"{first[i]} & {second[j]}" for i, j in places]
+        indices = (divmod(cell, len(second) + 1) for cell in self.cells)
+        return [f"{first[i]} & {second[j]}" for i, j in indices]
 
     @cached_property
     def _codes(self) -> Codes:
-        """The category for each code of the first column and each of the second."""
+        """Lookup table from the codes of the two columns to the code of their combination."""
         shape = len(self.first.names) + 1, len(self.second.names) + 1
-        found = np.full(shape, NO_CATEGORY, np.int32)
-        found.flat[self.cells] = np.arange(len(self.cells))
-        return found[np.ix_(self.first.places, self.second.places)]
+        table = np.full(shape, NO_CATEGORY, np.int32)
+        table.flat[self.cells] = np.arange(len(self.cells))
+        return table[np.ix_(self.first.coarse_codes, self.second.coarse_codes)]
 
     def encode(self, codes: Codes) -> Codes:
-        """Return the category of each row, from the codes of the table's columns."""
-        # `NO_CATEGORY` takes the last place.
+        """Return the interaction's code for each row, given the codes of all columns."""
+        # `NO_CATEGORY` is -1, so it selects the last row or column of the lookup table.
         return self._codes[codes[:, self.first.column], codes[:, self.second.column]]
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> Pair:
-        """Make a pair of its fields, as JSON holds them."""
-        return cls(Side(**saved["first"]), Side(**saved["second"]), saved["cells"])
+        """Rebuild a pair from the JSON form of its fields."""
+        return cls(CoarseColumn(**saved["first"]), CoarseColumn(**saved["second"]), saved["cells"])
 
 
 @dataclass(frozen=True)
 class TableEncoder:
-    """Turns tables into blocks, column by column, with numbers of type ``dtype``.
+    """Encodes a table column by column into a block whose numeric features have type ``dtype``.
 
-    Categories of ``pairs`` of columns come last.
+    The interaction features in ``pairs`` come last.
     """
 
     encoders: Sequence[Encoder]
@@ -484,12 +494,12 @@ class TableEncoder:
 
     @cached_property
     def times(self) -> dict[str, TimeEncoder]:
-        """The encoders of times, by their columns."""
+        """The datetime encoders, keyed by column name."""
         return {each.column: each for each in self.encoders if isinstance(each, TimeEncoder)}
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """Categories of each column of codes."""
+        """Number of categories in each column of codes."""
         return tuple(map(len, self._groups))
 
     @cached_property
@@ -499,12 +509,12 @@ class TableEncoder:
 
     @cached_property
     def n_numbers(self) -> int:
-        """Number of features that are no categories."""
+        """Number of numeric features."""
         return sum(len(encoder.numbers) for encoder in self.encoders)
 
     @cached_property
     def names(self) -> pd.Index[str]:
-        """Names of the features: first the numbers, then the categories."""
+        """Feature names: first the numeric features, then the one-hot features."""
         import pandas as pd
 
         numbers = [name for encoder in self.encoders for name in encoder.numbers]
@@ -514,15 +524,16 @@ class TableEncoder:
     def encode(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock | pd.DataFrame:
-        """Encode the rows of a table in this process; see `encode_block`."""
+        """Encode an in-memory table; see `encode_block`."""
         return self.encode_block(table, inspect)
 
     def encode_block(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock:
-        """Encode the rows of a DataFrame, or of lists of values by the names of their columns.
+        """Encode a DataFrame, or a mapping from column names to lists of values.
 
-        The table may have more columns, in any order. DataError names those that it lacks.
+        Extra columns are ignored, and the order of the columns does not matter. Raises DataError if
+        a required column is missing.
         """
         self.check_columns(table if isinstance(table, Mapping) else table.columns)
         columns: Mapping[str, Any]
@@ -553,24 +564,24 @@ class TableEncoder:
             codes[:, group] = pair.encode(codes)
         return NamedBlock(numbers, codes, self.sizes, self.names)
 
-    def check_columns(self, found: Iterable[Any]) -> None:
-        """Refuse a table that lacks columns, and say which similar one it has."""
-        names = set(map(str, found))
+    def check_columns(self, columns: Iterable[Any]) -> None:
+        """Raise DataError if required columns are missing, and suggest a close match."""
+        names = set(map(str, columns))
         absent = [name for name in self.columns if name not in names]
         if not absent:
             return
         others = names.difference(self.columns)
         near = [(name, difflib.get_close_matches(name, others, n=1)) for name in absent]
-        hints = [f"; did you rename {name!r} to {found[0]!r}?" for name, found in near if found]
+        hints = [f"; did you rename {name!r} to {close[0]!r}?" for name, close in near if close]
         raise DataError(
-            f"X lacks {len(absent)} of the {len(self.columns)} columns that are used since the "
+            f"X lacks {len(absent)} of the {len(self.columns)} columns that were used in "
             f"fit: {', '.join(map(repr, absent))}{''.join(hints[:1])}"
         )
 
 
 @dataclass(frozen=True)
 class FrameEncoder(TableEncoder):
-    """Turns tables into DataFrames: first the numbers, then the levels as columns of categories."""
+    """Encodes a table as a DataFrame, with numeric columns followed by categorical columns."""
 
     @cached_property
     def names(self) -> pd.Index[str]:
@@ -581,7 +592,7 @@ class FrameEncoder(TableEncoder):
 
     @cached_property
     def _types(self) -> list[pd.CategoricalDtype]:
-        """Types of the columns of categories, whose levels have no column in their names."""
+        """The dtype of each categorical column; category names lose their "column=" prefix."""
         import pandas as pd
 
         return [
@@ -600,6 +611,6 @@ class FrameEncoder(TableEncoder):
         numbers = pd.DataFrame(block.numbers, index, self.names[:n_numbers])
         pairs = zip(block.codes.T, self._types, strict=True)
         columns = [pd.Categorical.from_codes(codes, dtype=dtype) for codes, dtype in pairs]
-        levels = pd.DataFrame(dict(enumerate(columns)), index)
-        levels.columns = self.names[n_numbers:]
-        return pd.concat([numbers, levels], axis=1)
+        categorical = pd.DataFrame(dict(enumerate(columns)), index)
+        categorical.columns = self.names[n_numbers:]
+        return pd.concat([numbers, categorical], axis=1)

@@ -1,8 +1,8 @@
-"""The choice of pairs of columns that affect a target together (Lou et al., 2013).
+"""Detection of pairwise interactions between columns (Lou et al., 2013).
 
-A model of single columns is fitted to a sample of the rows. A pair is worth its features if the
-combinations of its levels improve this model on the half of the sample that they were not learnt
-from.
+An additive model (main effects only) is fitted to a random sample of the rows, and the sample is
+split in half. A pair of columns is selected if the effects of its category combinations, estimated
+on one half, improve the additive model on the other half.
 """
 
 from __future__ import annotations
@@ -16,64 +16,70 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import expit, logit
 
-from dask_dml._data.columns.encoders import Pair, Side, TableEncoder, name_ranges
-from dask_dml._data.columns.select_encoder import spread_levels
+from dask_dml._data.columns.encoders import CoarseColumn, Pair, TableEncoder, name_bins
+from dask_dml._data.columns.select_encoder import assign_to_bins
 from dask_dml._utils.typing import Array
 
-# Pairs that are chosen, and the columns of codes that may be in one: those with the most effect.
-_MOST_PAIRS, _MOST_COLUMNS = 20, 40
-# Ordered levels are joined to one of these numbers of ranges, whichever suits the pair. Of other
-# levels, the most frequent are taken.
-_RANGES, _MOST_LEVELS = (3, 8), 50
-# Numbers of which there are more are no classes. Of more classes, the largest are taken.
-_MOST_CLASSES = 10
-# Rounds in which the model of single columns is fitted, one column after the other.
+# At most `_MAX_PAIRS` pairs are selected, from the `_MAX_COLUMNS` columns of codes that have the
+# largest main effects.
+_MAX_PAIRS, _MAX_COLUMNS = 20, 40
+# Ordered categories are merged into 3 or 8 bins, whichever scores better for the pair. Of unordered
+# categories, only the `_MAX_CATEGORIES` most frequent are kept.
+_BIN_COUNTS, _MAX_CATEGORIES = (3, 8), 50
+# A numeric target with more distinct values than this is treated as continuous. For any other
+# target, only this many of the most frequent classes are used.
+_MAX_CLASSES = 10
+# Number of backfitting passes over the columns when the additive model is fitted.
 _ROUNDS = 10
-# Blocks of neighbouring rows, of which every second is in the same half of the sample.
+# The sample is cut into this many contiguous blocks, which alternate between the two halves.
 _BLOCKS = 20
-# Ridge penalty of the effects of levels and combinations.
+# Strength of the L2 penalty on the effects of categories and of their combinations.
 _PENALTY = 2.0
 
 
-def choose_pairs(encoder: TableEncoder, drawn: pd.DataFrame, min_frequency: int) -> list[Pair]:
-    """Choose pairs by a sample of the rows, whose index is their target; the best come first.
+def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int) -> list[Pair]:
+    """Select interactions from a sample of the rows, and return them with the strongest first.
 
-    Combinations of levels need ``min_frequency`` rows of the sample for a category.
+    The index of ``sample`` holds the target. A combination of categories gets a feature only if it
+    occurs in at least ``min_frequency`` rows of the sample.
     """
-    block = encoder.encode_block(drawn, None)
-    # Rows without a category have a level of their own, the last.
-    codes = [own % (n + 1) for own, n in zip(block.codes.T.astype(int), block.sizes, strict=True)]
-    fits = [_fit_levels(codes, *each) for each in _split_target(drawn.index)]
-    effects = np.sum([own for _, _, own in fits], axis=0)
-    largest = np.sort(np.argsort(-effects, kind="stable")[:_MOST_COLUMNS])
-    sides = _make_sides(encoder, codes)
-    coarse = {j: [np.array(side.places)[codes[j]] for side in sides[j]] for j in largest.tolist()}
-    halves = _split_rows(encoder, drawn)
-    judged = []
+    block = encoder.encode_block(sample, None)
+    # The modulo turns `NO_CATEGORY` (-1) into an extra category after the others.
+    codes = [col % (n + 1) for col, n in zip(block.codes.T.astype(int), block.sizes, strict=True)]
+    fits = [_fit_main_effects(codes, *each) for each in _split_target(sample.index)]
+    effects = np.sum([gains for _, _, gains in fits], axis=0)
+    largest = np.sort(np.argsort(-effects, kind="stable")[:_MAX_COLUMNS])
+    sides = _coarsen_columns(encoder, codes)
+    coarse = {
+        j: [np.array(side.coarse_codes)[codes[j]] for side in sides[j]] for j in largest.tolist()
+    }
+    halves = _split_rows(encoder, sample)
+    candidates = []
     for i, j in combinations(coarse, 2):
-        for k in range(len(_RANGES)):
+        for k in range(len(_BIN_COUNTS)):
             shape = len(sides[i][k].names) + 1, len(sides[j][k].names) + 1
             cells = coarse[i][k] * shape[1] + coarse[j][k]
-            judged.append((_find_gain(cells, math.prod(shape), halves, fits), i, j, k))
-    # A pair has to gain more than the best of so many would by chance.
-    least, found = math.log(max(len(judged), 1)), dict[tuple[int, int], Pair]()
-    for gain, i, j, k in sorted(judged, reverse=True):
-        if gain <= least or len(found) == _MOST_PAIRS:
+            candidates.append((_compute_gain(cells, math.prod(shape), halves, fits), i, j, k))
+    # A pair's gain must exceed what the best of this many candidates would reach by chance.
+    min_gain, selected = math.log(max(len(candidates), 1)), dict[tuple[int, int], Pair]()
+    for gain, i, j, k in sorted(candidates, reverse=True):
+        if gain <= min_gain or len(selected) == _MAX_PAIRS:
             break
-        if (i, j) not in found:
+        if (i, j) not in selected:
             first, second = sides[i][k], sides[j][k]
             counts = np.zeros((len(first.names) + 1, len(second.names) + 1), int)
             np.add.at(counts, (coarse[i][k], coarse[j][k]), 1)
             counts[-1] = counts[:, -1] = 0
             cells = np.flatnonzero(counts >= min_frequency)
-            found[i, j] = Pair(first, second, cells.tolist())
-    return [pair for pair in found.values() if pair.cells]
+            selected[i, j] = Pair(first, second, cells.tolist())
+    return [pair for pair in selected.values() if pair.cells]
 
 
 def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
-    """Split the rows into halves of several blocks each, in the order of the first time column.
+    """Assign each row to half 0 or 1, in alternating blocks ordered by the first datetime column.
 
-    Neighbours, such as the rows of a day, have more in common than their columns say.
+    Neighbouring rows, such as rows from the same day, are correlated beyond what their columns
+    explain, so they should stay in the same half.
     """
     order = np.arange(len(rows))
     if time := next(iter(encoder.times.values()), None):
@@ -83,81 +89,88 @@ def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
     return halves
 
 
-def _make_sides(encoder: TableEncoder, codes: Sequence[NDArray[np.int_]]) -> list[list[Side]]:
-    """Make coarse levels of each column of codes, with each number of ranges."""
-    found: list[list[Side]] = []
+def _coarsen_columns(
+    encoder: TableEncoder, codes: Sequence[NDArray[np.int_]]
+) -> list[list[CoarseColumn]]:
+    """Coarsen each column of codes, once for each bin count in `_BIN_COUNTS`."""
+    columns: list[list[CoarseColumn]] = []
     for each in encoder.encoders:
-        orders = getattr(each, "orders", ())
+        orders = getattr(each, "ordered_groups", ())
         for k, names in enumerate(each.groups):
             label, lowest = orders[k] if k < len(orders) else (each.column, ())
-            counts = np.bincount(codes[len(found)], minlength=len(names) + 1)[:-1]
-            own = [_join_levels(names, label, lowest, counts, n_ranges) for n_ranges in _RANGES]
-            found.append([Side(len(found), label, *side) for side in own])
-    return found
+            counts = np.bincount(codes[len(columns)], minlength=len(names) + 1)[:-1]
+            variants = [
+                _merge_categories(names, label, lowest, counts, n_bins) for n_bins in _BIN_COUNTS
+            ]
+            columns.append([CoarseColumn(len(columns), label, *side) for side in variants])
+    return columns
 
 
-def _join_levels(
-    names: Sequence[str], label: str, lowest: Sequence[str], counts: NDArray[np.int_], n_ranges: int
+def _merge_categories(
+    names: Sequence[str], label: str, lowest: Sequence[str], counts: NDArray[np.int_], n_bins: int
 ) -> tuple[Sequence[str], Sequence[int]]:
-    """Join ordered levels to ranges, and return a side's names and places."""
-    n_ordered, places = len(lowest), np.zeros(1, int)
-    if n_ordered > n_ranges:
-        places = spread_levels(counts[:n_ordered], n_ranges)
-    if np.any(places):
-        edges = (np.flatnonzero(np.diff(places)) + 1).tolist()
-        ranges = name_ranges(label, [lowest[at] for at in edges])
-        names = [*ranges, *names[n_ordered:]]
-        return names, [*places.tolist(), *range(len(ranges), len(names) + 1)]
-    common = np.sort(np.argsort(-counts, kind="stable")[:_MOST_LEVELS])
-    places = np.full(len(names) + 1, len(common))
-    places[common] = np.arange(len(common))
-    return [names[at] for at in common], places.tolist()
+    """Merge ordered categories into bins, or keep only the most frequent of unordered ones.
+
+    Returns the ``names`` and ``coarse_codes`` of a `CoarseColumn`.
+    """
+    n_ordered, coarse_codes = len(lowest), np.zeros(1, int)
+    if n_ordered > n_bins:
+        coarse_codes = assign_to_bins(counts[:n_ordered], n_bins)
+    if np.any(coarse_codes):
+        edges = (np.flatnonzero(np.diff(coarse_codes)) + 1).tolist()
+        bin_names = name_bins(label, [lowest[at] for at in edges])
+        names = [*bin_names, *names[n_ordered:]]
+        return names, [*coarse_codes.tolist(), *range(len(bin_names), len(names) + 1)]
+    common = np.sort(np.argsort(-counts, kind="stable")[:_MAX_CATEGORIES])
+    coarse_codes = np.full(len(names) + 1, len(common))
+    coarse_codes[common] = np.arange(len(common))
+    return [names[at] for at in common], coarse_codes.tolist()
 
 
 def _split_target(target: pd.Index) -> list[tuple[Array, bool]]:
-    """Return a number with deviation 1, or an indicator of each class, and whether it is one."""
+    """Return (y, is_class) pairs: the standardized target, or a one-vs-rest target per class."""
     codes, values = pd.factorize(target)
-    if target.dtype.kind in "iuf" and len(values) > _MOST_CLASSES:
+    if target.dtype.kind in "iuf" and len(values) > _MAX_CLASSES:
         y = target.to_numpy(np.float64)
         return [((y - y.mean()) / y.std(), False)]
-    largest = np.argsort(-np.bincount(codes), kind="stable")[:_MOST_CLASSES]
+    largest = np.argsort(-np.bincount(codes), kind="stable")[:_MAX_CLASSES]
     return [((codes == each).astype(float), True) for each in largest[len(values) == 2 :]]
 
 
-def _fit_levels(
+def _fit_main_effects(
     codes: Sequence[NDArray[np.int_]], y: Array, is_class: bool
 ) -> tuple[Array, Array, Array]:
-    """Fit an effect of each level, with Newton steps for one column after the other.
+    """Fit an additive model with one effect per category, by Newton steps on each column in turn.
 
-    Returns the residuals, the curvature of the loss in each row, and the effect of each column: by
-    how much it improved the fit in the first round.
+    Returns the residual and the hessian of the loss for each row, and the importance of each
+    column, measured by how much it improved the fit in the first pass.
     """
     scores = np.full(len(y), logit((y.sum() + 1.0) / (len(y) + 2.0)) if is_class else 0.0)
     effects = np.zeros(len(codes))
-    for number in range(_ROUNDS * len(codes) + 1):
+    for step in range(_ROUNDS * len(codes) + 1):
         means = expit(scores) if is_class else scores
-        residuals, curvatures = y - means, means * (1.0 - means) if is_class else np.ones(len(y))
-        if number < _ROUNDS * len(codes):
-            own = codes[number % len(codes)]
-            sums = np.bincount(own, residuals)
-            steps = sums / (np.bincount(own, curvatures) + _PENALTY)
-            scores += steps[own]
-            if number < len(codes):
-                effects[number] = sums @ steps
-    return residuals, curvatures, effects
+        residuals, hessians = y - means, means * (1.0 - means) if is_class else np.ones(len(y))
+        if step < _ROUNDS * len(codes):
+            column = codes[step % len(codes)]
+            sums = np.bincount(column, residuals)
+            steps = sums / (np.bincount(column, hessians) + _PENALTY)
+            scores += steps[column]
+            if step < len(codes):
+                effects[step] = sums @ steps
+    return residuals, hessians, effects
 
 
-def _find_gain(
+def _compute_gain(
     cells: NDArray[np.int_],
     n_cells: int,
     halves: NDArray[np.int_],
     fits: Sequence[tuple[Array, Array, Array]],
 ) -> float:
-    """Return how much the effects of cells in each half of the rows improve the other's fit."""
+    """Return the loss reduction when cell effects fitted on each half are applied to the other."""
     at, gain = cells + n_cells * halves, 0.0
-    for residuals, curvatures, _ in fits:
+    for residuals, hessians, _ in fits:
         sums, weights = (
-            np.bincount(at, own, 2 * n_cells).reshape(2, -1) for own in (residuals, curvatures)
+            np.bincount(at, terms, 2 * n_cells).reshape(2, -1) for terms in (residuals, hessians)
         )
         effects = sums / (weights + _PENALTY)
         gain += float(np.sum(effects * sums[::-1] - 0.5 * effects**2 * weights[::-1]))

@@ -1,8 +1,8 @@
-"""Numbers and times in text: the form in which a column writes them, and their values.
+"""Format inference and parsing for numbers and datetimes that are stored as text.
 
-The form is decided from the patterns of all values. In a pattern each digit is a 9, except for a
-first zero before more digits: "1,234.50" has the pattern "9,999.99", "01067" has "09999", and
-"0.5" has "0.9". A column of a million amounts has a dozen patterns, so each row costs little.
+A column's format is inferred from the patterns of its values. A pattern replaces every digit except
+a leading zero with 9: "1,234.50" has the pattern "9,999.99", "01067" has "09999", and "0.5" has
+"0.9". A million amounts have only about a dozen distinct patterns, so the cost per row is small.
 """
 
 from __future__ import annotations
@@ -23,29 +23,30 @@ from numpy.typing import NDArray
 
 Times = NDArray[np.datetime64]
 
-# Texts that stand for a missing value among numbers and times: those of pandas, and some that
-# statisticians write. Among other text they are levels: "NA" may be Namibia.
+# Strings that mean "missing" in a numeric or datetime column: pandas' defaults, plus a few that are
+# common in statistics. In a text column they are ordinary categories, since "NA" may be Namibia.
 MISSING_MARKS = frozenset((
     "", "#N/A", "#N/A N/A", "#NA", "-NaN", "-nan", "<NA>", "N/A", "NA", "NULL", "NaN", "None",
     "n/a", "nan", "null", "?", "-", "--", ".",
 ))  # fmt: skip
 TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
 BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
-# Other letters beside digits make a code of them, such as the seat "12A".
+# Units that may accompany a number. With any other letters it is an identifier, like seat "12A".
 UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR", "kg", "km"}
-# Patterns of a column that are counted; free text has more.
-_COUNTED_PATTERNS = 1_000
-# Longer text, in bytes, is no number and no time. Its pattern is an ellipsis.
-LONGEST, _LONG = 40, "\N{HORIZONTAL ELLIPSIS}"
-# The pattern of each byte.
+# At most this many distinct patterns are counted per column; free text exceeds the limit.
+_MAX_PATTERNS = 1_000
+# Text longer than this many bytes is never a number or a datetime, and gets "…" as its pattern.
+MAX_TEXT_BYTES, _LONG = 40, "\N{HORIZONTAL ELLIPSIS}"
+# Lookup table from each byte to its pattern byte: digits become 9, and other bytes are unchanged.
 _PATTERN_OF = np.arange(256, dtype=np.uint8)
 _PATTERN_OF[ord("0") : ord("9")] = ord("9")
 _MINUS = "\N{MINUS SIGN}"
-# Characters that make a difference after a first zero, and bytes of signs and units before it.
+# A leading zero is kept in the pattern only if a digit, a point or a comma follows it.
 _AFTER_ZERO = np.isin(np.arange(256), [*b"9.,"])
+# A sign and a unit may take up this many bytes before the first digit.
 _BYTES_BEFORE_DIGITS = 5
-# Numbers by their decimal mark. Digits may be in groups of three. A first zero makes a code, except
-# for two digits such as those of hours.
+# The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
+# leading zero marks an identifier rather than a number, except in two-digit values such as hours.
 _NUMBERS = {
     mark: re.compile(
         rf"0[0-9]|[-+]?(inf|Infinity)|[-+]?(?=\{mark}?[0-9])"
@@ -56,7 +57,7 @@ _NUMBERS = {
 }
 _PLAIN_NUMBER = re.compile(r"[-+]?([\d.]*([eE][-+]?\d+)?|inf|Infinity)")
 _BESIDE_UNITS = re.compile(rf"[\d\s.,'’+{_MINUS}-]")
-# Characters of numbers, besides the decimal mark, in Arrow and Python.
+# Characters other than the decimal separator that are kept when Arrow or Python parses a number.
 _KEPT = "-0-9eEinftyI"
 _AFTER_SIGN = re.compile(r"^([-+])\s+")
 _ISO_TIME = re.compile(
@@ -68,13 +69,13 @@ _OFFSET = re.compile(r":\d\d.*(Z|UTC|[+-]\d)")
 _DURATION = re.compile(
     r"-?\d+ days?(,? \+?\d+:\d\d:\d\d(\.\d+)?)?|-?P(\d+D)?T([\d.]+[HMS])+", re.ASCII
 )
-# Further forms, for a column that is known to hold durations: "1:30:00", "P2D", "1h 30min".
+# More formats, accepted only in a column known to hold durations: "1:30:00", "P2D", "1h 30min".
 _LOOSE_DURATION = re.compile(
     r"-?(\d+:\d\d:\d\d(\.\d+)?|P\d+[DW]|(\d+(\.\d+)? ?(d|days?|h|hours?|m|min|minutes?|s|sec"
     r"|seconds?|ms) ?)+)",
     re.ASCII,
 )
-# Forms of dates besides ISO 8601, and of the time of day after them.
+# Date formats other than ISO 8601, and the time-of-day formats that may follow them.
 _DATES = (
     "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y.%m.%d",
     "%d %b %Y", "%d-%b-%Y", "%b %d, %Y",
@@ -97,24 +98,25 @@ def _time_patterns() -> dict[str, re.Pattern[str]]:
 
 
 @dataclass(frozen=True)
-class NumberForm:
-    """How a column writes numbers: the decimal mark, and a unit such as "€"."""
+class NumberFormat:
+    """The format of the numbers in a text column: the decimal separator and a unit such as "€"."""
 
     decimal: str = "."
     unit: str = ""
 
 
-# The form of durations, which are read as seconds.
-DURATION = NumberForm("", "duration")
+# The special format for durations, which are parsed as seconds.
+DURATION = NumberFormat("", "duration")
 
 
 @dataclass
 class TextSummary:
-    """Rows of each pattern of text, without white space around it, and an example of each.
+    """The patterns that occur in a text column; ``+`` merges in the summary of later rows.
 
-    ``n_uncounted`` rows have other patterns. ``times`` has the rows that each form of time reads,
-    such as "%d.%m.%Y" or "ISO8601", and ``ends`` the first and the last of these times, in
-    microseconds and as text. ``+`` adds the rows after these.
+    ``patterns`` counts the rows per pattern (stripped of surrounding whitespace), and ``examples``
+    holds one value for each. ``n_uncounted`` is the number of rows whose pattern was too rare to be
+    kept. For each datetime format, such as "%d.%m.%Y" or "ISO8601", ``times`` counts the rows that
+    it parses, and ``ends`` holds the earliest and latest of them as (microseconds, text).
     """
 
     patterns: Counter[str] = field(default_factory=Counter)
@@ -125,18 +127,18 @@ class TextSummary:
 
     @property
     def known(self) -> Counter[str]:
-        """Rows of each pattern that is no mark of a missing value."""
+        """Row counts per pattern, excluding missing-value markers."""
         return Counter({p: n for p, n in self.patterns.items() if p not in MISSING_MARKS})
 
     @property
     def n_known(self) -> int:
-        """Rows with other text than marks of missing values."""
+        """Number of rows whose text is not a missing-value marker."""
         return self.known.total() + self.n_uncounted
 
     def __add__(self, other: TextSummary) -> TextSummary:
         patterns = self.patterns + other.patterns
-        # The most frequent ones are kept.
-        kept = sorted(patterns, key=lambda each: (-patterns[each], each))[:_COUNTED_PATTERNS]
+        # Only the most frequent patterns are kept, which bounds the size of the summary.
+        kept = sorted(patterns, key=lambda each: (-patterns[each], each))[:_MAX_PATTERNS]
         counted = Counter({pattern: patterns[pattern] for pattern in kept})
         examples = other.examples | self.examples
         ends = {f: self.ends.get(f, []) + other.ends.get(f, []) for f in self.ends | other.ends}
@@ -145,56 +147,58 @@ class TextSummary:
             {pattern: examples[pattern] for pattern in counted},
             self.n_uncounted + other.n_uncounted + patterns.total() - counted.total(),
             self.times + other.times,
-            {form: [min(own), max(own)] for form, own in ends.items()},
+            {form: [min(extremes), max(extremes)] for form, extremes in ends.items()},
         )
 
 
 def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
-    """Summarise an Arrow array of strings; null values are left out.
+    """Summarise an Arrow string array, ignoring nulls.
 
-    ``rows`` counts the rows of each value, if these are distinct.
+    If ``text`` holds the distinct values of a column, ``rows`` gives the row count of each.
     """
     codes, patterns = _encode_patterns(text)
     if rows is not None:
-        codes = np.where(rows > 0, codes, -1)  # categories may have no rows
+        codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     counts = np.bincount(codes + 1, rows, len(patterns) + 1)[1:].astype(np.int64)
-    # Rows without a value have the number -1, which is that of the last entry.
+    # Null values have the code -1, which indexes the extra entry at the end.
     first = np.zeros(len(patterns) + 1, np.intp)
     first[codes[::-1]] = np.arange(len(codes))[::-1]
     # Free text may have as many patterns as rows.
-    counted = np.argsort(-counts, kind="stable")[:_COUNTED_PATTERNS]
-    found: Counter[str] = Counter()
+    counted = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
+    pattern_counts: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for at in counted[counts[counted] > 0].tolist():
         pattern = patterns[at].strip()
-        found[pattern] += int(counts[at])
-        examples.setdefault(pattern, text[int(first[at])].as_py()[:LONGEST].strip())
+        pattern_counts[pattern] += int(counts[at])
+        examples.setdefault(pattern, text[int(first[at])].as_py()[:MAX_TEXT_BYTES].strip())
     times, ends = Counter[str](), {}
     for form, regex in _time_patterns().items():
-        if any(map(regex.fullmatch, found)):
+        if any(map(regex.fullmatch, pattern_counts)):
             read = read_times(text, form)
             known = np.flatnonzero(~np.isnat(read) & (codes >= 0))
             times[form] = len(known) if rows is None else int(rows[known].sum())
             if len(known):
                 extremes = known[[read[known].argmin(), read[known].argmax()]].tolist()
                 ends[form] = [(int(read[at].astype(np.int64)), text[at].as_py()) for at in extremes]
-    return TextSummary(found, examples, int(counts.sum()) - found.total(), times, ends)
+    return TextSummary(
+        pattern_counts, examples, int(counts.sum()) - pattern_counts.total(), times, ends
+    )
 
 
-def find_number_form(
+def infer_number_format(
     summary: TextSummary,
-    share: float = 1.0,
+    min_fraction: float = 1.0,
     decimals: Collection[str] = ".,",
-) -> NumberForm | None:
-    """Find the form of the numbers in a column, or return None if too few values are numbers.
+) -> NumberFormat | None:
+    """Infer the format of the numbers in a column, or return None if too few values are numbers.
 
-    ``share`` is the least share of numbers among the values without marks of missing ones. The
-    numbers have one of the marks ``decimals``. The mark in the form is "" if all points and commas
-    may be decimal marks or may separate thousands, as in "1,234".
+    At least ``min_fraction`` of the non-missing values must be numbers. ``decimals`` lists the
+    candidate decimal separators. The separator in the result is "" if it is ambiguous, that is, if
+    every point and comma could also be a thousands separator, as in "1,234".
     """
     known = summary.known
     units: Counter[str] = Counter()
-    for pattern, n in known.items():  # a unit is what is beside the digits
+    for pattern, n in known.items():  # the unit is what remains after removing the number
         units["" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)] += n
     unit = max(units, key=lambda each: (units[each], each), default="")
     if unit not in UNITS:
@@ -206,47 +210,49 @@ def find_number_form(
         fitting.update(dict.fromkeys(possible, n))
         numbers += [pattern] if possible else []
     most = max(fitting, key=fitting.__getitem__)
-    if fitting[most] < max(1, share * summary.n_known):
+    if fitting[most] < max(1, min_fraction * summary.n_known):
         return None
-    if len({*fitting.values()}) == len(fitting):  # one mark fits best
-        return NumberForm(most, unit)
+    if len({*fitting.values()}) == len(fitting):  # one separator matches more rows than the other
+        return NumberFormat(most, unit)
     if len(numbers) == 1 and re.search(r"\d[\s']\d", numbers[0]):
-        return None  # a code in two parts, such as "110 001"
+        return None  # this is a two-part identifier, such as the postcode "110 001"
     is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in numbers)
-    return NumberForm("" if is_doubtful else ".", unit)
+    return NumberFormat("" if is_doubtful else ".", unit)
 
 
-def find_probable_form(summary: TextSummary) -> NumberForm | None:
-    """Find the form of most values, if these are numbers and no codes such as "01067".
+def guess_number_format(summary: TextSummary) -> NumberFormat | None:
+    """Guess the number format of a column, or return None unless most values are numbers.
 
-    Where three digits follow each point and comma, commas separate thousands, and so do points if
-    some numbers have none. "$1.234" alone may be either, and "1,2" may be two answers.
+    Identifiers such as "01067" are not numbers. If every point and comma is followed by three
+    digits, commas are taken as thousands separators, and so are points if some numbers have none.
+    Ambiguous columns give None: the point in "$1.234" alone could be either kind of separator, and
+    "1,2" could be a list of two answers.
     """
     if 2 * sum(n for p, n in summary.patterns.items() if _DURATION.fullmatch(p)) > summary.n_known:
         return DURATION
-    form = find_number_form(summary, share=0.5)
+    form = infer_number_format(summary, min_fraction=0.5)
     if form is None:
         return None
     numbers = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
     marked = [pattern for pattern in numbers if "." in pattern or "," in pattern]
     others = [pattern for pattern in numbers if pattern not in marked]
     is_code = not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns)
-    is_list = form == NumberForm(",") and not re.search("[09]{2}", " ".join(numbers))
+    is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(numbers))
     if is_code or is_list:
         return None
     if form.decimal:
         return form
     if all(len(_decimals_of(pattern, form.unit)) == 1 for pattern in marked):
-        return NumberForm(".", form.unit)  # "1.5" and "2,5" cannot be mistaken
+        return NumberFormat(".", form.unit)  # values like "1.5" and "2,5" are unambiguous
     n_points = sum("." in pattern for pattern in marked)
     if n_points and (n_points < len(marked) or (form.unit and not others)):
         return None
     is_grouped = n_points and others and not re.search("[09]{4}", " ".join(others))
-    return NumberForm("," if is_grouped else ".", form.unit)
+    return NumberFormat("," if is_grouped else ".", form.unit)
 
 
-def count_numbers(summary: TextSummary, form: NumberForm) -> int:
-    """Count the rows with a finite number in this form."""
+def count_numbers(summary: TextSummary, form: NumberFormat) -> int:
+    """Count the rows that parse as a finite number in the given format."""
     if form == DURATION:
         return sum(n for pattern, n in summary.patterns.items() if _is_duration(pattern))
     return sum(
@@ -256,36 +262,36 @@ def count_numbers(summary: TextSummary, form: NumberForm) -> int:
     )
 
 
-def find_time_form(summary: TextSummary, share: float = 1.0) -> str | None:
-    """Find the form of the times in a column, such as "%d.%m.%Y" or "ISO8601".
+def infer_time_format(summary: TextSummary, min_fraction: float = 1.0) -> str | None:
+    """Infer the datetime format of a column, such as "%d.%m.%Y" or "ISO8601".
 
-    Returns None if too few values are times, and "" if several forms fit: then day and month may be
-    either way round. `find_number_form` explains the arguments.
+    Returns None if less than ``min_fraction`` of the non-missing values are datetimes, and "" if
+    several formats fit equally well, as when the order of day and month is ambiguous.
     """
     most = max(summary.times.values(), default=0)
-    if most < max(1, share * summary.n_known):
+    if most < max(1, min_fraction * summary.n_known):
         return None
     best = [form for form, n in summary.times.items() if n == most]
     return best[0] if len(best) == 1 else ""
 
 
-def read_numbers(text: Any, form: NumberForm, is_strict: bool = False) -> NDArray[np.float64]:
-    """Read an Arrow array of strings as numbers, with NaN for what is none.
+def read_numbers(text: Any, form: NumberFormat, is_strict: bool = False) -> NDArray[np.float64]:
+    """Parse an Arrow string array as numbers; values that cannot be parsed become NaN.
 
-    "0.5" is read also in a column with decimal commas, unless ``is_strict``, since it cannot be
-    mistaken. "1,234" is not read if the form has no decimal mark.
+    Unless ``is_strict`` is set, an unambiguous value such as "0.5" is accepted even in a column
+    with decimal commas. "1,234" is rejected if the format does not specify a decimal separator.
     """
     if form == DURATION:
         return _read_durations(text)
     codes, patterns = _encode_patterns(text)
     decimals = np.array([_decimal_of(pattern, form, is_strict) for pattern in patterns] + [""])
-    found = np.full(len(codes), np.nan)
+    numbers = np.full(len(codes), np.nan)
     for decimal in sorted({*decimals.tolist()} - {""}):
         is_read = (decimals == decimal)[codes]
         its_patterns = [p for p, its in zip(patterns, decimals, strict=False) if its == decimal]
         part = text if is_read.all() else text.filter(is_read)
-        found[is_read] = _parse(part, its_patterns, decimal, form.unit)
-    return found
+        numbers[is_read] = _parse(part, its_patterns, decimal, form.unit)
+    return numbers
 
 
 def _is_duration(text: str) -> bool:
@@ -299,7 +305,7 @@ def _read_durations(text: Any) -> NDArray[np.float64]:
 
 
 def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
-    """Read text with these patterns, all of which are numbers."""
+    """Parse text that is known to be numeric, given the distinct ``patterns`` of its values."""
     import pyarrow as pa
     from pyarrow import compute
 
@@ -312,19 +318,19 @@ def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[n
     for mark, plain in ((_MINUS, "-"), (decimal, ".")):
         if mark in characters and mark != plain:
             text = compute.replace_substring(text, mark, plain)
-    found: NDArray[np.float64] = text.cast(pa.float64()).to_numpy(zero_copy_only=False)
-    return found
+    numbers: NDArray[np.float64] = text.cast(pa.float64()).to_numpy(zero_copy_only=False)
+    return numbers
 
 
-def read_number(text: str, form: NumberForm) -> float:
-    """Read one text like `read_numbers`, which takes longer for few."""
+def read_number(text: str, form: NumberFormat) -> float:
+    """Parse one string like `read_numbers`, but without its overhead for small inputs."""
     text = text.strip()
     if form == DURATION and _is_duration(text):
         import pandas as pd
 
         with suppress(ValueError, OverflowError):
             return pd.Timedelta(re.sub("d(?![a-z])", "D", text)).total_seconds()
-    decimal = "" if len(text.encode()) > LONGEST else _decimal_of(text, form)
+    decimal = "" if len(text.encode()) > MAX_TEXT_BYTES else _decimal_of(text, form)
     if not decimal:
         return math.nan
     plain = text.replace(form.unit, "").replace(_MINUS, "-")
@@ -332,7 +338,7 @@ def read_number(text: str, form: NumberForm) -> float:
 
 
 def has_offset(text: str) -> bool:
-    """Whether a time in text, or its pattern, names its offset from UTC."""
+    """Whether a datetime string, or its pattern, includes a UTC offset."""
     return _OFFSET.search(text) is not None
 
 
@@ -342,9 +348,9 @@ def list_patterns(text: Any) -> list[str]:
 
 
 def read_times(text: Any, form: str, zone: str | None = None) -> Times:
-    """Read an Arrow array of strings as times in microseconds, with NaT for what is none.
+    """Parse an Arrow string array as datetime64[us]; values that cannot be parsed become NaT.
 
-    Times with an offset become those of the zone, by default of UTC.
+    Times with a UTC offset are converted to ``zone``, which defaults to UTC.
     """
     import pandas as pd
     import pyarrow as pa
@@ -353,11 +359,11 @@ def read_times(text: Any, form: str, zone: str | None = None) -> Times:
     regex = _time_patterns()[form]
     codes, patterns = _encode_patterns(text)
     fitting = [pattern if regex.fullmatch(pattern.strip()) else "" for pattern in patterns]
-    fits = np.array([*map(bool, fitting), False])[codes]  # the last entry is that of null values
+    fits = np.array([*map(bool, fitting), False])[codes]  # nulls (code -1) select the final False
     if not fits.all():
         text = compute.if_else(pa.array(fits), text, None)
     if form == ISO and not any(map(has_offset, fitting)):
-        with suppress(pa.ArrowInvalid):  # such as 2024-02-30
+        with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
             quick: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
             return quick
     codes, values = _factorise(text)
@@ -367,29 +373,29 @@ def read_times(text: Any, form: str, zone: str | None = None) -> Times:
     if zone is not None:
         is_absolute = np.array([*map(has_offset, values)], bool)
         local = local.mask(is_absolute, times.dt.tz_convert(zone).dt.tz_localize(None))
-    found: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
-    return found[codes]
+    parsed: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
+    return parsed[codes]
 
 
 def read_time(text: str, form: str) -> datetime | None:
-    """Read one time in ISO 8601, in this form, or in the only other one that reads it."""
+    """Parse one datetime as ISO 8601 or in format ``form``, or else in any unambiguous format."""
     text = text.strip()
-    found = {
+    parsed = {
         each: _parse_time(text, each)
         for each, regex in _time_patterns().items()
         if regex.fullmatch(text)
     }
-    if known := found.get(ISO) or found.get(form):
+    if known := parsed.get(ISO) or parsed.get(form):
         return known
-    # "08/13/2024" contradicts a column with dates like "13/08/2024".
+    # Never swap day and month: "08/13/2024" is invalid in a column of dates like "13/08/2024".
     contradicting = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH)
-    others = {time for each, time in found.items() if each.partition(" ")[0] != contradicting}
+    others = {time for each, time in parsed.items() if each.partition(" ")[0] != contradicting}
     others.discard(None)
     return others.pop() if len(others) == 1 else None
 
 
 def _parse_time(text: str, form: str) -> datetime | None:
-    with suppress(ValueError):  # such as 2024-02-30
+    with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
         if form != ISO:
             return datetime.strptime(text, form)
         return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
@@ -397,7 +403,7 @@ def _parse_time(text: str, form: str) -> datetime | None:
 
 
 def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
-    """Return the number of each row's value, -1 where it is null, and the distinct values."""
+    """Return each row's index into the distinct values (-1 for null), and the distinct values."""
     encoded = text.dictionary_encode()
     if hasattr(encoded, "combine_chunks"):
         encoded = encoded.combine_chunks()
@@ -406,14 +412,14 @@ def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
 
 
 def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
-    """Return the number of each row's pattern, -1 where the text is null, and the patterns."""
+    """Return each row's index into the distinct patterns (-1 for null), and those patterns."""
     import pyarrow as pa
     from pyarrow import compute
 
     if isinstance(text, pa.ChunkedArray):
         text = text.combine_chunks()
     text = text.cast(pa.large_string())
-    is_long = compute.greater(compute.binary_length(text), LONGEST)
+    is_long = compute.greater(compute.binary_length(text), MAX_TEXT_BYTES)
     if compute.any(is_long).as_py():
         text = compute.if_else(is_long, _LONG, text)
     valid, offsets, data = text.buffers()
@@ -430,11 +436,11 @@ def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
 def _keep_leading_zeros(
     patterns: NDArray[np.uint8], characters: NDArray[np.uint8], starts: NDArray[np.int64]
 ) -> None:
-    """Write the first zero of "01067", "-0.5" and "$0.5" as it is."""
+    """Restore, in place, the leading zero in the patterns of values like "01067" and "$0.5"."""
     at, ends = starts[:-1], starts[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
-        goes_on = at + 1 < ends
-        at, ends = at[goes_on], ends[goes_on]
+        has_next = at + 1 < ends
+        at, ends = at[has_next], ends[has_next]
         first = characters[at]
         zeros = at[first == ord("0")]
         patterns[zeros[_AFTER_ZERO[patterns[zeros + 1]]]] = ord("0")
@@ -442,8 +448,8 @@ def _keep_leading_zeros(
         at, ends = at[is_before] + 1, ends[is_before]
 
 
-def _decimal_of(pattern: str, form: NumberForm, is_strict: bool = False) -> str:
-    """Return the decimal mark with which a pattern, or text itself, is read, or "" if it is not."""
+def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:
+    """Return the decimal separator to parse a pattern or value with, or "" to reject it."""
     decimals = _decimals_of(pattern, form.unit)
     if form.decimal in decimals or (is_strict and form.decimal):
         return form.decimal if form.decimal in decimals else ""
@@ -452,7 +458,7 @@ def _decimal_of(pattern: str, form: NumberForm, is_strict: bool = False) -> str:
 
 
 def _decimals_of(pattern: str, unit: str) -> list[str]:
-    """Return the decimal marks with which a pattern, or text itself, is a number."""
+    """Return every decimal separator under which a pattern or value is a valid number."""
     if unit:
         before, _, after = pattern.partition(unit)
         if before.strip(f" +-{_MINUS}") and after.strip():

@@ -1,7 +1,8 @@
-"""The training schema of a table, and the check of later batches against it.
+"""The training schema of a table, and the validation of later batches against it.
 
-A batch is all rows of one call. Its partitions are inspected while they are encoded and judged
-together, since a column may well be empty in one partition of sorted data.
+A batch consists of all rows passed to one call. Each partition is inspected while it is encoded,
+but the findings are evaluated together, since a column may well be empty in a single partition of
+sorted data.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from dask.delayed import delayed
 
 from dask_dml._data.columns import parse_text
 from dask_dml._data.columns.encoders import (
+    CategoryEncoder,
     Encoder,
     FrameEncoder,
-    LevelEncoder,
     NamedBlock,
     NumberEncoder,
-    Rows,
+    RowMask,
     TableEncoder,
     TimeEncoder,
 )
-from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberForm
-from dask_dml._data.columns.select_encoder import Choice
+from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
+from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary, release_unused_memory
 from dask_dml._data.compute import run
 from dask_dml._data.dask_collections import (
@@ -46,7 +47,7 @@ from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import (
     PartitionFindings,
     describe_columns,
-    say_unread,
+    describe_unparsed,
     warn_of_columns,
 )
 from dask_dml.errors import DataError
@@ -55,21 +56,22 @@ from dask_dml.errors import DataError
 # than `_UNLIKELY`. Frequencies are floored at `_RAREST`, so a batch of fewer than five rows, such
 # as a single request, is never reported.
 _UNLIKELY, _RAREST = 1e-3, 0.25
-# Distinct values of a column that one partition reports.
-_MOST_VALUES = 1_000
-# Key in a partition's `attrs` that holds its number and the number of partitions.
+# Each partition reports at most this many distinct invalid values per column.
+_MAX_VALUES = 1_000
+# Key in a partition's `attrs` that holds its index and the total number of partitions.
 _NUMBER = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 
 
 @dataclass(frozen=True)
 class ColumnSchema:
-    """What a column was like in training, beyond what its encoder holds.
+    """Properties of a column in the training data that its encoder does not record.
 
-    ``missing`` and ``rare`` are the fractions of rows without a value and with a category that has
-    no feature. ``has_unread`` says that some values could not be read, and ``is_guess`` that the
-    decimal mark was guessed. ``has_offset`` and ``is_duration`` are None if they are not checked.
-    The defaults accept every batch; they apply to models that were saved without a schema.
+    ``missing`` is the fraction of rows without a value, and ``rare`` the fraction whose category
+    has no feature of its own. ``has_unread`` is set if some values could not be parsed, and
+    ``is_guess`` if the decimal separator was guessed. ``has_offset`` and ``is_duration`` are None
+    if they should not be checked. The defaults accept every batch; they apply to models that were
+    saved without a schema.
     """
 
     missing: float = 1.0
@@ -81,15 +83,15 @@ class ColumnSchema:
 
 
 def learn_schema(
-    choices: Sequence[Choice], table: TableSummary, notations: Mapping[str, Notation]
-) -> tuple[list[Choice], dict[str, ColumnSchema]]:
-    """Return the choices with encoders that read text in the training notation, and the schema."""
+    choices: Sequence[EncoderChoice], table: TableSummary, notations: Mapping[str, Notation]
+) -> tuple[list[EncoderChoice], dict[str, ColumnSchema]]:
+    """Return the choices, updated to parse text in the training data's formats, and the schema."""
     adapted, schema = [], {}
     for choice in choices:
         name, encoder = choice.column, choice.encoder
         notation = notations.get(name, Notation())
         if isinstance(encoder, NumberEncoder) and encoder.form == ANY_FORM:
-            encoder = replace(encoder, form=NumberForm(notation.decimal))
+            encoder = replace(encoder, form=NumberFormat(notation.decimal))
         elif isinstance(encoder, TimeEncoder) and encoder.form == ISO:
             encoder = replace(encoder, form=notation.time)
         adapted.append(replace(choice, encoder=encoder))
@@ -102,9 +104,11 @@ def learn_schema(
 def _learn_column(
     encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
 ) -> ColumnSchema:
-    levels = encoder.levels if isinstance(encoder, LevelEncoder) else ()
-    n_missing = column.n_missing + sum(column.levels[x] for x in MISSING_MARKS.difference(levels))
-    n_rare = n_rows - n_missing - sum(column.levels[each] for each in levels)
+    categories = encoder.categories if isinstance(encoder, CategoryEncoder) else ()
+    n_missing = column.n_missing + sum(
+        column.category_counts[x] for x in MISSING_MARKS.difference(categories)
+    )
+    n_rare = n_rows - n_missing - sum(column.category_counts[each] for each in categories)
     schema = ColumnSchema(n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess)
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
@@ -124,11 +128,12 @@ def _is_time(text: str) -> bool:
 
 
 class _Finding(NamedTuple):
-    """What is odd about a column in one partition.
+    """The anomalies of one column in one partition.
 
-    ``n_unusable`` is the number of rows if none has a usable value, and otherwise 0. ``n_odd`` rows
-    have a value that cannot be read or is not a known category; ``values`` counts the most frequent
-    of these. ``hint`` says that values are of another kind than in training.
+    ``n_unusable`` is the partition's length if no row has a usable value, and otherwise 0.
+    ``n_odd`` is the number of rows with an unparsable value or an unseen category, and ``values``
+    counts the most frequent of those values. ``hint`` is a message about a change of unit or time
+    zone since training, or "".
     """
 
     n_unusable: int
@@ -140,9 +145,9 @@ class _Finding(NamedTuple):
 
 @dataclass(frozen=True)
 class BatchCheck:
-    """Compares a batch with the training schema, and warns of mismatches or ``raises``.
+    """Validates a batch against the training schema; mismatches warn, or raise if ``raises``.
 
-    ``misread`` has the mismatches that are known before any row is read; see `reconcile`.
+    ``misread`` holds the mismatches that are known before any row is read; see `reconcile`.
     """
 
     schema: Mapping[str, ColumnSchema]
@@ -150,46 +155,51 @@ class BatchCheck:
     misread: Mapping[str, str] = field(default_factory=dict)
 
     def inspect(
-        self, findings: dict[str, Any], encoder: Encoder, values: Column, unusable: Rows
+        self, findings: dict[str, Any], encoder: Encoder, values: Column, unusable: RowMask
     ) -> None:
-        """Add what is odd about a column of one partition to the findings."""
+        """Record the anomalies of one column of a partition in ``findings``."""
         n_unusable = int(np.count_nonzero(unusable))
         is_unusable = 0 < n_unusable == len(unusable)
-        # A few unseen categories are normal, but unreadable numbers or times are not.
+        # A few unseen categories are normal, but unparsable numbers or times are not.
         is_counted = is_unusable or (n_unusable and encoder.expected)
         odd = _count_values(values, unusable) if is_counted else Counter()
         hint = _compare_kinds(encoder, self.schema[encoder.column], values)
         if is_unusable or odd or hint:
-            frequent = dict(odd.most_common(_MOST_VALUES))
+            frequent = dict(odd.most_common(_MAX_VALUES))
             finding = _Finding(
                 n_unusable * is_unusable, odd.total(), frequent, encoder.expected, hint
             )
-            findings[encoder.column] = tuple(finding)  # workers send plain values
+            findings[encoder.column] = tuple(finding)  # workers send only built-in types
 
     def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
-        """Describe the mismatches by column, given the rows and the findings of each partition."""
+        """Return a message per mismatched column, given each partition's length and findings."""
         n_rows = sum(n for n, _ in parts)
-        facts, is_error = dict(self.misread), bool(self.misread)
+        messages, is_error = dict(self.misread), bool(self.misread)
         for name in dict.fromkeys(name for _, findings in parts for name in findings):
-            own = [_Finding(*findings[name]) for _, findings in parts if name in findings]
-            schema, unread = self.schema[name], _describe_unread(own, n_rows)
-            hint, unusable = max(each.hint for each in own), _describe_unusable(own, n_rows, schema)
+            column_findings = [
+                _Finding(*findings[name]) for _, findings in parts if name in findings
+            ]
+            schema, unread = self.schema[name], _describe_unread(column_findings, n_rows)
+            hint, unusable = (
+                max(each.hint for each in column_findings),
+                _describe_unusable(column_findings, n_rows, schema),
+            )
             is_error |= bool(hint or unusable or (unread and not schema.has_unread))
-            if fact := "; ".join(filter(None, [facts.get(name), hint, unread or unusable])):
-                facts[name] = fact
+            if message := "; ".join(filter(None, [messages.get(name), hint, unread or unusable])):
+                messages[name] = message
         if self.raises and is_error:
             raise DataError(
                 describe_columns(
-                    facts,
+                    messages,
                     "X does not match the training data. Correct it, fit again, or accept it with "
                     "TableVectorizer(on_mismatch='warn').",
                 )
             )
-        return facts
+        return messages
 
 
-def _count_values(values: Column, unusable: Rows) -> Counter[str]:
-    """Count the values in some rows, without those that stand for missing ones."""
+def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
+    """Count the distinct values in the ``unusable`` rows, excluding missing-value markers."""
     rows = np.flatnonzero(unusable)
     if isinstance(values, list):
         given = [values[row] for row in rows]
@@ -203,11 +213,11 @@ def _count_values(values: Column, unusable: Rows) -> Counter[str]:
 
 
 def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
-    """Return the most frequent odd value, and the number of distinct ones (0 if unknown)."""
+    """Return the most frequent invalid value, and the number of distinct ones (0 if unknown)."""
     values: Counter[str] = Counter()
     for each in findings:
         values.update(each.values)
-    is_known = max(len(each.values) for each in findings) < _MOST_VALUES
+    is_known = max(len(each.values) for each in findings) < _MAX_VALUES
     return max(values, key=lambda value: (values[value], value)), len(values) * is_known
 
 
@@ -216,7 +226,7 @@ def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
     if not (n_odd and expected):
         return ""
     example, n_values = _most_frequent(findings)
-    return f"{say_unread(n_odd, n_rows, n_values, example)}; give {expected}"
+    return f"{describe_unparsed(n_odd, n_rows, n_values, example)}; give {expected}"
 
 
 def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
@@ -228,8 +238,8 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
     if chance * max(schema.rare, _RAREST) ** n_unseen > _UNLIKELY:
         return ""
     if not n_unseen:
-        share = math.ceil(100 * (1 - schema.missing))
-        return f"empty in all {n_rows:,} rows, but {share} % of the training rows had a value"
+        percent = math.ceil(100 * (1 - schema.missing))
+        return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
     return (
         f"only unseen categories, such as {_most_frequent(findings)[0]}, in {n_rows:,} rows; write "
         "them as in the training data"
@@ -237,7 +247,7 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
 
 
 def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Return a hint if values are readable, but their unit or time zone is uncertain."""
+    """Return a warning text if the values parse but their unit or time zone may have changed."""
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if not (schema.is_duration or isinstance(values, list)) and values.dtype.kind in "biuf":
             return ""
@@ -265,7 +275,7 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
 
 
 def _representatives(values: Column, has_text: bool = False) -> list[Any]:
-    """Return a value of each type in a column and, with ``has_text``, its text patterns."""
+    """Return values that cover every type in a column; with ``has_text``, include text patterns."""
     if not isinstance(values, list):
         column = plain_column(values)
         if column.dtype.kind in "biufmM":
@@ -287,7 +297,7 @@ def _has_bare_numbers(values: Column) -> bool:
 def reconcile(
     table: Any, notations: Mapping[str, Notation], encoder: TableEncoder, check: BatchCheck
 ) -> tuple[Any, BatchCheck]:
-    """Correct the guesses of `read_frame` by the training schema, and record the mismatches."""
+    """Correct the formats that `read_frame` guessed to match training, and record mismatches."""
     corrected, misread = {}, {}
     for each in encoder.encoders:
         name, notation = each.column, notations.get(each.column, Notation())
@@ -301,16 +311,16 @@ def reconcile(
             mark = each.form.decimal
             if {mark, notation.decimal} != {*_MARKS}:
                 continue
-            fact = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[mark]}"
+            message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[mark]}"
             if notation.is_guess:
                 if notation.factor is not None:
                     corrected[name] = (table[name] * notation.factor).round(3)
-                    fact += f", so the model multiplies the values by {notation.factor:g}"
+                    message += f", so the model multiplies the values by {notation.factor:g}"
                 remedy = f"give the model the files, or use read_frame(..., decimal={mark!r})"
-                misread[name] = f"{fact}; {remedy}"
+                misread[name] = f"{message}; {remedy}"
             elif check.schema[name].is_guess:
                 remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
-                misread[name] = f"{fact}, which was a guess; {remedy}"
+                misread[name] = f"{message}, which was a guess; {remedy}"
     return table.assign(**corrected) if corrected else table, replace(check, misread=misread)
 
 
@@ -320,10 +330,10 @@ def encode_table(
     check: BatchCheck | None,
     lengths: tuple[int, ...] | None = None,
 ) -> Any:
-    """Encode a table: at once in this process, lazily if it is a dask DataFrame.
+    """Encode a table, eagerly if it is in memory and lazily if it is a Dask DataFrame.
 
-    ``lengths`` are the rows of its partitions, if they are known. A check that raises reads a dask
-    DataFrame eagerly: it needs all partitions, and must fail before anything is predicted.
+    ``lengths`` are the partition lengths, if known. If ``check.raises`` is set, a Dask DataFrame is
+    validated eagerly, because the check needs all partitions and must fail before any prediction.
     """
     if not is_dask_frame(table):
         if check is None:

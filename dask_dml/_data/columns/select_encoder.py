@@ -1,4 +1,4 @@
-"""The choice of an encoder for each column, from the summary of its values."""
+"""Selection of an encoder for each column, based on the column's summary statistics."""
 
 from __future__ import annotations
 
@@ -14,40 +14,41 @@ from numpy.typing import NDArray
 from dask_dml._data.columns import encoders, parse_text
 from dask_dml._data.columns.dates import DAY_OF_MONTH, TrainingPeriod
 from dask_dml._data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
-from dask_dml._data.columns.parse_text import ISO, MISSING_MARKS, NumberForm
+from dask_dml._data.columns.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.summaries import Calendar, ColumnSummary, TableSummary
 from dask_dml._data.dtypes import ANY_FORM, NEARLY_ALL, as_text, read_floats
-from dask_dml._data.parse_warnings import say_unread
+from dask_dml._data.parse_warnings import describe_unparsed
 from dask_dml._matrix.statistics import ColumnStatistics
 
-# Average words of a text, from which on it is free text and no name of a category.
-_WORDS = 3.0
-# Numbers with a skewness above this are transformed; that of an exponential distribution is 2.
+# A column that averages at least this many words per value is free text rather than categorical.
+_FREE_TEXT_WORDS = 3.0
+# Columns with a larger skewness get a logarithm feature. An exponential distribution has exactly 2.
 _SKEWNESS = 2.0
-# Up to this many distinct numbers become levels too, since their effect is seldom proportional; two
-# are as good as a number.
+# A numeric column with at most this many distinct values is also one-hot encoded, since its effect
+# is rarely linear. With only two values, one-hot features would add nothing.
 _FEW_NUMBERS = 10
-# Distinct texts of which some may be the same number, such as "1" and "1.0".
+# Up to this many distinct strings are parsed to count a column's distinct numbers, since several
+# strings may denote the same number, such as "1" and "1.0".
 _FEW_TEXTS = 100
 _HASHED_WIDTH = 128
 _SECOND = 1 / 86_400  # in days
-# Ranges of a number and periods of a time that have a feature of their own, if asked for; each has
-# at least so many times the rows that a level needs.
-_RANGES, _PERIODS, _RANGE_ROWS = 10, 32, 10
+# With ``splines=True``, a numeric column gets at most `_MAX_BINS` bins and a datetime column at
+# most `_MAX_PERIODS` periods. Each needs `_BIN_ROWS_FACTOR` times ``min_frequency`` rows.
+_MAX_BINS, _MAX_PERIODS, _BIN_ROWS_FACTOR = 10, 32, 10
 # Above this rank correlation, two time columns advance together, like order and delivery dates.
-_TOGETHER = 0.5
-# Number columns whose missing values have a feature of their own. Beyond that, wide tables would
-# take twice the memory.
-_MARKED_COLUMNS = 100
-# A column is left out if levels with a code of their own have less than this share of its rows.
-_COVERED = 0.05
-# A categorical column also counts as free text if at least this fraction of its values are.
-_FREE_TEXT = 0.2
+_MIN_CORRELATION = 0.5
+# At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
+# would take twice the memory.
+_MAX_MISSING_INDICATORS = 100
+# A column is dropped if its frequent categories cover less than this fraction of its values.
+_MIN_COVERAGE = 0.05
+# A categorical column also counts as free text if at least this fraction of its values is.
+_FREE_TEXT_FRACTION = 0.2
 
 
 @dataclass(frozen=True)
-class Rules:
-    """The arguments of `TableVectorizer` that affect the choice."""
+class EncoderOptions:
+    """The parameters of `TableVectorizer` that affect the choice of encoders."""
 
     min_frequency: int
     max_categories: int
@@ -58,10 +59,10 @@ class Rules:
 
 
 @dataclass(frozen=True)
-class Choice:
-    """The encoder of a column, or None if it is left out, and the reason in words.
+class EncoderChoice:
+    """The encoder chosen for a column (None if it is dropped), with a human-readable reason.
 
-    ``unread`` says which values of the fit are not used, such as those that cannot be read.
+    ``unread`` describes training values that go unused, for example because they cannot be parsed.
     """
 
     column: str
@@ -70,72 +71,74 @@ class Choice:
     unread: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """Convert to what JSON can hold."""
+        """Return a JSON-serializable dict."""
         encoder = self.encoder and {"kind": self.encoder.kind} | asdict(self.encoder)
         return {"column": self.column, "encoder": encoder, "reason": self.reason}
 
     @classmethod
-    def from_json(cls, saved: Mapping[str, Any]) -> Choice:
+    def from_json(cls, saved: Mapping[str, Any]) -> EncoderChoice:
         """Convert back from `as_json`."""
         encoder = None if saved["encoder"] is None else encoders.encoder_from_json(saved["encoder"])
         return cls(saved["column"], encoder, saved["reason"])
 
 
-def choose_encoders(table: TableSummary, rules: Rules) -> list[Choice]:
+def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
     """Choose an encoder for each column of a table.
 
-    Missing numbers have a feature only in the columns that have most of them.
+    In a wide table, only the numeric columns with the most missing values get a missing-value
+    indicator.
     """
-    choices = _relate_times([_choose(name, table, rules) for name in table.columns], table)
+    choices = _relate_times([_choose(name, table, options) for name in table.columns], table)
     marked = {
         each.column: table.numbers(each.column, each.encoder.form).n_finite
         for each in choices
         if isinstance(each.encoder, NumberEncoder)
-        if each.encoder.has_missing and not (each.encoder.levels or each.encoder.edges)
+        if each.encoder.has_missing and not (each.encoder.categories or each.encoder.edges)
     }
-    unmarked = sorted(marked, key=marked.__getitem__)[_MARKED_COLUMNS:]
+    unmarked = sorted(marked, key=marked.__getitem__)[_MAX_MISSING_INDICATORS:]
     limited = []
     for each in choices:
         if each.column in unmarked and isinstance(each.encoder, NumberEncoder):
             encoder = replace(each.encoder, has_missing=False)
-            each = Choice(each.column, encoder, f"{each.reason}, which have no feature")
+            each = EncoderChoice(each.column, encoder, f"{each.reason}, which have no feature")
         limited.append(each)
     return limited
 
 
-def _choose(name: str, table: TableSummary, rules: Rules) -> Choice:
+def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
     column = table.columns[name]
     n_known = table.n_rows - column.n_missing
     if n_known == column.n_infinite:
-        return Choice(name, None, f"no row has a {'finite ' if n_known else ''}value")
+        return EncoderChoice(name, None, f"no row has a {'finite ' if n_known else ''}value")
     n_marks = sum(column.text.patterns[mark] for mark in MISSING_MARKS)
     n_given = n_known - n_marks - column.n_infinite
-    time_form = _find_time_form(column)
+    time_form = _select_time_format(column)
     times = table.times(name, time_form)
-    unread = _find_unread(column, table.n_rows, n_given, times.days.n_finite, time_form)
+    unread = _describe_unparsed(column, table.n_rows, n_given, times.days.n_finite, time_form)
     if unread is not None:
-        return _choose_time(name, column, table.n_rows, times, time_form, unread, rules)
-    if len(column.levels) > _FEW_NUMBERS and 2 * column.text.times.total() > n_given:
+        return _choose_time(name, column, table.n_rows, times, time_form, unread, options)
+    if len(column.category_counts) > _FEW_NUMBERS and 2 * column.text.times.total() > n_given:
         dates = (x for x in column.text.examples.values() if parse_text.read_time(x, ISO) is None)
-        example = next(dates, next(iter(column.levels)))
+        example = next(dates, next(iter(column.category_counts)))
         reason = (
-            f"dates like {example!r} have several forms, or day and month may be either way round; "
-            "make dates of them with pandas.to_datetime(..., format=...)"
+            f"dates like {example!r} have mixed formats, or the order of day and month is "
+            "ambiguous; convert them with pandas.to_datetime(..., format=...)"
         )
-        return Choice(name, None, reason)
-    form = parse_text.find_probable_form(column.text) or ANY_FORM
+        return EncoderChoice(name, None, reason)
+    form = parse_text.guess_number_format(column.text) or ANY_FORM
     form = parse_text.DURATION if column.type == "durations" else form
     numbers = table.numbers(name, form)
-    unread = _find_unread(column, table.n_rows, n_given, numbers.n_finite, form)
+    unread = _describe_unparsed(column, table.n_rows, n_given, numbers.n_finite, form)
     if unread is not None and numbers.minimum < numbers.maximum:
-        return _choose_number(name, table, numbers, form, unread, rules)
-    return _choose_levels(name, column, table.n_rows, rules)
+        return _choose_number(name, table, numbers, form, unread, options)
+    return _choose_categories(name, column, table.n_rows, options)
 
 
-def _find_time_form(column: ColumnSummary) -> str:
-    """Find the form that reads most times; ISO 8601 also stands for other types than text.
+def _select_time_format(column: ColumnSummary) -> str:
+    """Return the datetime format that parses the most rows.
 
-    So it does if several forms read them, since day and month may be either way round.
+    The result is ISO 8601 if the column is not text, and also if several formats tie, since the
+    order of day and month is then ambiguous.
     """
     times = column.text.times
     counts = {form: sum(times[each] for each in {form, ISO}) for form, n in times.items() if n}
@@ -144,35 +147,36 @@ def _find_time_form(column: ColumnSummary) -> str:
     return best[0] if len(best) == 1 else ISO
 
 
-def _find_unread(
-    column: ColumnSummary, n_rows: int, n_given: int, n_read: int, form: str | NumberForm
+def _describe_unparsed(
+    column: ColumnSummary, n_rows: int, n_given: int, n_read: int, form: str | NumberFormat
 ) -> str | None:
-    """Say which values cannot be read in a form, or return None if these are too many.
+    """Describe the values that fail to parse in a format: "" if none do, None if too many do.
 
-    They are few if nearly all rows can be read, or most rows and nearly all distinct values.
+    Failures are tolerated if nearly all rows parse, or if most rows and nearly all distinct values
+    parse.
     """
     if n_read == 0 or 2 * n_read <= n_given:
         return None
     if n_read >= n_given:
         return ""
-    names = [name for name in column.levels if name.strip() not in MISSING_MARKS]
+    names = [name for name in column.category_counts if name.strip() not in MISSING_MARKS]
     text = as_text(names)
-    if isinstance(form, NumberForm):
+    if isinstance(form, NumberFormat):
         is_unread = ~np.isfinite(parse_text.read_numbers(text, form))
     else:
         is_unread = np.isnat(parse_text.read_times(text, form))
     unread = text.filter(is_unread).to_pylist()
-    # Distinct numbers are not counted if they are many and no text.
-    n_distinct = len(names) if column.levels.total() >= n_read else _FEW_TEXTS + len(names)
+    # A numeric column with many distinct values has no value counts, so assume that it has many.
+    n_distinct = len(names) if column.category_counts.total() >= n_read else _FEW_TEXTS + len(names)
     if n_read < NEARLY_ALL * n_given and len(unread) > (1.0 - NEARLY_ALL) * n_distinct:
         return None
-    example = max(unread, key=column.levels.__getitem__, default="")
+    example = max(unread, key=column.category_counts.__getitem__, default="")
     n_values = 0 if column.n_uncounted else len(unread)
-    return say_unread(n_given - n_read, n_rows, n_values, repr(example))
+    return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
 
 
 def _reason(first: str, others: Mapping[str, int]) -> str:
-    """Say a reason, and then how many rows are what else."""
+    """Append the non-zero row counts in ``others`` to a reason, as in "...; 12 missing"."""
     return "; ".join([first, *(f"{n:,} {what}" for what, n in others.items() if n)])
 
 
@@ -183,23 +187,23 @@ def _choose_time(
     times: Calendar,
     form: str,
     unread: str,
-    rules: Rules,
-) -> Choice:
-    days, is_plain = times.days, rules.for_trees
+    options: EncoderOptions,
+) -> EncoderChoice:
+    days, is_plain = times.days, options.for_trees
     n_missing = n_rows - days.n_finite
     first = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
-        return Choice(name, None, f"always {first}")
+        return EncoderChoice(name, None, f"always {first}")
     parts = {part: sorted(values) for part, values in times.parts.items() if len(values) > 1}
     center = np.floor(days.minimum) if is_plain else days.mean
-    periods = _find_periods(days, rules) if rules.splines else []
+    periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
     encoder = TimeEncoder(
         name,
         column.zone,
         first,
         center,
-        days.deviation or days.maximum - days.minimum,  # a sample may have one time only
+        days.deviation or days.maximum - days.minimum,  # the sample's deviation may be 0
         {part: values for part, values in parts.items() if part != DAY_OF_MONTH},
         n_missing > 0,
         form,
@@ -214,20 +218,27 @@ def _choose_time(
         reason += f", in {len(periods)} periods of {periods[1]} days"
     if not (is_plain or training.repeats("month")):
         reason += "; too short to extrapolate seasons or a trend"
-    return Choice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+    return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
 
-def _relate_times(choices: list[Choice], table: TableSummary) -> list[Choice]:
+def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
     """Encode a time column that is correlated with another as the interval between the two.
 
-    Its own calendar features would be nearly collinear with the other's, with a different training
-    period. The column with the fewest missing values keeps them; ties go to the shortest period.
+    Otherwise the calendar features of the two would be nearly collinear, but have different
+    training periods. The column with the fewest missing values keeps its calendar features; ties go
+    to the column with the shortest period.
     """
     by_column = {each.column: each for each in choices}
     times = [
-        (table.columns[each.column].n_missing, own.training.n_days, j, own, own.training)
+        (
+            table.columns[each.column].n_missing,
+            candidate.training.n_days,
+            j,
+            candidate,
+            candidate.training,
+        )
         for j, each in enumerate(choices)
-        if isinstance(own := each.encoder, TimeEncoder) and own.training
+        if isinstance(candidate := each.encoder, TimeEncoder) and candidate.training
     ]
     if len(times) < 2:
         return choices
@@ -255,14 +266,14 @@ def _relate_times(choices: list[Choice], table: TableSummary) -> list[Choice]:
 def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
     """Whether two samples of days are rank-correlated; ranks are robust to placeholder dates."""
     both = pd.DataFrame({"first": first, "second": second}).dropna()
-    return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _TOGETHER)
+    return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _MIN_CORRELATION)
 
 
-def _find_periods(days: ColumnStatistics, rules: Rules) -> list[int]:
-    """Cut a time into periods of the same number of days; return the first day of each."""
+def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list[int]:
+    """Split a time span into equal periods, and return the start of each as an offset in days."""
     n_days = int(np.floor(days.maximum) - np.floor(days.minimum)) + 1
-    most = min(_PERIODS, days.n_finite // (_RANGE_ROWS * rules.min_frequency))
-    periods = range(0, n_days, math.ceil(n_days / max(most, 1)))
+    max_periods = min(_MAX_PERIODS, days.n_finite // (_BIN_ROWS_FACTOR * options.min_frequency))
+    periods = range(0, n_days, math.ceil(n_days / max(max_periods, 1)))
     return [*periods] if len(periods) > 1 else []
 
 
@@ -270,83 +281,90 @@ def _choose_number(
     name: str,
     table: TableSummary,
     numbers: ColumnStatistics,
-    form: NumberForm,
+    form: NumberFormat,
     unread: str,
-    rules: Rules,
-) -> Choice:
+    options: EncoderOptions,
+) -> EncoderChoice:
     column, sample = table.columns[name], table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
     span = numbers.maximum - numbers.minimum
     is_dense = numbers.n_finite <= span + 1 <= 10 * numbers.n_finite
     if (
-        column.is_numbered
+        column.is_id_like
         and is_dense
         and numbers.n_finite >= 1000
         and len(np.unique(sample)) == len(sample)
         and np.all(sample == np.rint(sample))
     ):
         reason = f"an id: every row has its own integer, such as {numbers.minimum:.0f}"
-        return Choice(name, None, reason)
+        return EncoderChoice(name, None, reason)
     n_missing = table.n_rows - numbers.n_finite
     n_text = n_missing - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
     others = {
         "missing": column.n_missing,
-        f"infinite{'' if rules.for_trees else ' count as missing'}": column.n_infinite,
-        "that are no numbers count as missing": n_text,
+        f"infinite{'' if options.for_trees else ' count as missing'}": column.n_infinite,
+        "non-numeric values count as missing": n_text,
     }
-    if rules.for_trees:
+    if options.for_trees:
         plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
-        return Choice(name, plain, _reason(reason, others), unread)
+        return EncoderChoice(name, plain, _reason(reason, others), unread)
     counts = _count_numbers(column, numbers.n_finite, form)
-    common = [x for x, n in sorted(counts.items()) if n >= rules.min_frequency]
-    levels = common if len(counts) > 2 or rules.interactions else []
-    edges = _find_edges(sample, rules) if rules.splines and not levels else []
+    common = [x for x, n in sorted(counts.items()) if n >= options.min_frequency]
+    categories = common if len(counts) > 2 or options.interactions else []
+    edges = _compute_quantile_edges(sample, options) if options.splines and not categories else []
     is_skewed = not counts and abs(_skewness(sample)) > _SKEWNESS
     logarithm = _logarithm(sample) if is_skewed else None
     encoder = NumberEncoder(
-        name, numbers.mean, numbers.deviation, logarithm, n_missing > 0, levels, form, edges=edges
+        name,
+        numbers.mean,
+        numbers.deviation,
+        logarithm,
+        n_missing > 0,
+        categories,
+        form,
+        edges=edges,
     )
-    if levels:
-        reason += f"; {len(levels)} of them are levels too"
+    if categories:
+        reason += f"; {len(categories)} of them are also categories"
     if edges:
-        reason += f", in {len(edges) + 1} ranges"
+        reason += f", in {len(edges) + 1} bins"
     if logarithm is not None:
         reason += "; very skewed, so their logarithm is a second feature"
-    return Choice(name, encoder, _reason(reason, others), unread)
+    return EncoderChoice(name, encoder, _reason(reason, others), unread)
 
 
-def spread_levels(counts: NDArray[Any], n_ranges: int) -> NDArray[np.intp]:
-    """Put ordered levels into ranges with about as many rows each; return the range of each."""
+def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
+    """Group ordered categories into bins of roughly equal frequency; return each one's bin."""
     middles = np.cumsum(counts) - counts / 2
-    places = np.floor(middles * (n_ranges / counts.sum()))
-    return np.unique(places, return_inverse=True)[1]
+    bins = np.floor(middles * (n_bins / counts.sum()))
+    return np.unique(bins, return_inverse=True)[1]
 
 
-def _find_edges(sample: NDArray[np.float64], rules: Rules) -> list[float]:
-    """Find the edges of ranges with about as many rows each, rounded to a 100th of their span."""
+def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions) -> list[float]:
+    """Compute quantile bin edges, rounded to about a hundredth of their span."""
     values, counts = np.unique(sample, return_counts=True)
-    most = min(_RANGES, len(sample) // (_RANGE_ROWS * rules.min_frequency))
-    places = spread_levels(counts, max(most, 1))
-    edges = values[1:][np.diff(places) > 0]
+    n_bins = min(_MAX_BINS, len(sample) // (_BIN_ROWS_FACTOR * options.min_frequency))
+    bins = assign_to_bins(counts, max(n_bins, 1))
+    edges = values[1:][np.diff(bins) > 0]
     if len(edges) > 1:
         edges = np.unique(np.round(edges, 2 - math.floor(math.log10(edges[-1] - edges[0]))))
     return [float(edge) for edge in edges if edge > values[0]]
 
 
-def _count_numbers(column: ColumnSummary, n_numbers: int, form: NumberForm) -> dict[float, int]:
-    """Count the rows of each number, or return nothing if there are many."""
+def _count_numbers(column: ColumnSummary, n_numbers: int, form: NumberFormat) -> dict[float, int]:
+    """Count the rows per distinct number; the result is empty if there are too many numbers."""
     counts: dict[float, int] = {}
-    if len(column.levels) <= _FEW_TEXTS and column.levels.total() >= n_numbers:
-        numbers = read_floats([*column.levels], form).tolist()
-        for number, n in zip(numbers, column.levels.values(), strict=True):
+    if len(column.category_counts) <= _FEW_TEXTS and column.category_counts.total() >= n_numbers:
+        numbers = read_floats([*column.category_counts], form).tolist()
+        for number, n in zip(numbers, column.category_counts.values(), strict=True):
             if math.isfinite(number):
                 counts[number] = counts.get(number, 0) + n
     return counts if len(counts) <= _FEW_NUMBERS else {}
 
 
 def _logarithm(sample: NDArray[np.float64]) -> encoders.Logarithm:
-    """Choose a logarithm for a sample that is not constant."""
+    """Fit a `Logarithm` transform to a sample, which must not be constant."""
     origin = float(np.median(sample))
     spread = float(np.median(np.abs(sample[sample != origin] - origin)))
     changed = encoders.Logarithm(origin, spread)(sample)
@@ -360,42 +378,46 @@ def _skewness(sample: NDArray[np.float64]) -> float:
     return float(np.mean(((sample - sample.mean()) / spread) ** 3)) if spread else 0.0
 
 
-def _rank(level: str) -> tuple[bool, float, str]:
-    """Sort key by which numbers come first, in their order."""
-    number = float(read_floats([level])[0])
-    return (True, 0.0, level) if math.isnan(number) else (False, number, level)
+def _rank(category: str) -> tuple[bool, float, str]:
+    """Sort key that puts numeric categories first, in numeric order, and then text."""
+    number = float(read_floats([category])[0])
+    return (True, 0.0, category) if math.isnan(number) else (False, number, category)
 
 
-def _choose_levels(name: str, column: ColumnSummary, n_rows: int, rules: Rules) -> Choice:
+def _choose_categories(
+    name: str, column: ColumnSummary, n_rows: int, options: EncoderOptions
+) -> EncoderChoice:
     n_missing = column.n_missing
     n_known = n_rows - n_missing
-    levels = column.levels
-    if len(levels) == 1 and not n_missing and not column.n_uncounted:
-        return Choice(name, None, f"always {next(iter(levels))!r}")
-    ordered = sorted(levels.items(), key=lambda level: (-level[1], level[0]))
-    # Levels that are named like the two categories of the encoder belong to these.
+    counts = column.category_counts
+    if len(counts) == 1 and not n_missing and not column.n_uncounted:
+        return EncoderChoice(name, None, f"always {next(iter(counts))!r}")
+    ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+    # Values spelled "other" or "missing" are merged into the encoder's categories of those names.
     kept = [
         each
-        for each, n in ordered[: rules.max_categories]
-        if n >= rules.min_frequency and each not in (OTHER, MISSING)
+        for each, n in ordered[: options.max_categories]
+        if n >= options.min_frequency and each not in (OTHER, MISSING)
     ]
-    n_other = n_known - sum(levels[each] for each in kept)
-    # Stock phrases such as "none" are short, and say nothing about the other values.
+    n_other = n_known - sum(counts[each] for each in kept)
+    # Frequent stock phrases such as "none" are short, so only the rare values are tested for words.
     n_rare = n_other - column.n_uncounted
-    n_rare_words = column.n_words - sum(levels[each] * len(each.split()) for each in kept)
-    has_words = n_rare_words >= _WORDS * max(n_rare, 1)
-    are_distinct = len(levels) - len(kept) >= 0.8 * n_rare
-    has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT * n_known
-    if rules.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
-        return Choice(name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words")
-    if n_known - n_other < _COVERED * n_known:
+    n_rare_words = column.n_words - sum(counts[each] * len(each.split()) for each in kept)
+    has_words = n_rare_words >= _FREE_TEXT_WORDS * max(n_rare, 1)
+    are_distinct = len(counts) - len(kept) >= 0.8 * n_rare
+    has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT_FRACTION * n_known
+    if options.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
+        return EncoderChoice(
+            name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
+        )
+    if n_known - n_other < _MIN_COVERAGE * n_known:
         id_reason = f"an id: nearly every row has its own value, such as {ordered[0][0]!r}"
-        text_reason = "free text; text='hash' makes features of its words"
-        return Choice(name, None, text_reason if has_words else id_reason)
-    encoder = encoders.LevelEncoder(name, sorted(kept, key=_rank), n_other > 0, n_missing > 0)
-    reason = f"{len(kept):,} levels"
+        text_reason = "free text; text='hash' turns its words into features"
+        return EncoderChoice(name, None, text_reason if has_words else id_reason)
+    encoder = encoders.CategoryEncoder(name, sorted(kept, key=_rank), n_other > 0, n_missing > 0)
+    reason = f"{len(kept):,} categories"
     if n_other:
-        reason += f"; {len(levels) - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
+        reason += f"; {len(counts) - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
     unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
-    unread = f"{unread}; text='hash' makes features of them" if has_free_text else ""
-    return Choice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+    unread = f"{unread}; text='hash' turns them into features" if has_free_text else ""
+    return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)

@@ -1,10 +1,11 @@
-"""Stand-ins: small tables, built from a summary, to which transformers are fitted.
+"""Surrogate samples: small tables, built from a summary, on which transformers are fitted.
 
-A transformer hands its stand-in on to the next one, which then need not read the data again, but
-only if the result is what reading would give. There are three such cases:
+A transformer passes its transformed surrogate sample on to the next pipeline step, which can then
+be fitted without another pass over the data. It does so only if the result is the same as with
+another pass, which holds in three cases:
 
-- An element-wise function keeps the counts of a column whose distinct values are all known.
-- An affine function, which may also fill in missing values, keeps the moments and the range.
+- An element-wise function preserves the counts of a column whose distinct values are all known.
+- An affine function, which may also impute missing values, maps the moments and the range exactly.
 - Any row-wise function can be applied to a sample that contains all rows.
 """
 
@@ -20,46 +21,48 @@ from numpy.typing import NDArray
 
 from dask_dml._data.columns import target_sums
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame
-from dask_dml._data.dask_collections import FrameEncoding, as_frame, bind_form, unchanged
-from dask_dml._data.dtypes import type_levels
+from dask_dml._data.dask_collections import FrameEncoding, as_frame, bind_converter, unchanged
+from dask_dml._data.dtypes import cast_categories
 from dask_dml._matrix.statistics import ColumnStatistics
 from dask_dml.errors import DataError
 
 
 class ColumnValues(NamedTuple):
-    """One column of a `StandIn`."""
+    """One column of a `SurrogateSample`."""
 
     values: NDArray[Any]
-    counts: NDArray[np.float64]  # the rows that each value stands for
+    counts: NDArray[np.float64]  # the number of rows that each value represents
     is_counted: bool
     sample: NDArray[Any]
 
     @classmethod
     def of_counts(
-        cls, values: NDArray[Any], counts: NDArray[np.float64], n_drawn: int
+        cls, values: NDArray[Any], counts: NDArray[np.float64], n_sampled: int
     ) -> ColumnValues:
-        """Describe a column by all of its distinct numbers."""
+        """Create a column from all of its distinct numeric values and their counts."""
         order = np.argsort(values, kind="stable")
         order = order[counts[order] > 0]
         values, counts = values[order], counts[order]
-        return cls(values, counts, True, _spread(values, counts, n_drawn))
+        return cls(values, counts, True, _repeat_by_counts(values, counts, n_sampled))
 
 
-class StandIn(pd.DataFrame):
-    """A stand-in: first a random sample of the rows, then for each column its values with counts.
+class SurrogateSample(pd.DataFrame):
+    """A small DataFrame that has the same column statistics as a large table.
 
-    The sample has ``n_drawn`` of the table's ``n_rows``; ``is_whole`` says that it is the entire
-    table. ``counts`` has the frequency of each value after the sample, and ``is_counted`` says
-    for each column whether these are all of its distinct values. If the table
-    ``was_counted``, other columns have their most frequent values. ``targets`` has the sums of a
-    target for each column, if there is one; their ``level`` is the position of a value among those
-    with counts, or -1 for other values.
+    The first ``n_sampled`` rows are a random sample of the table's ``n_rows`` rows; ``is_whole`` is
+    set if they are the entire table. The remaining rows hold weighted values for each column, and
+    ``counts`` holds their weights. ``is_counted`` records for each column whether these are all of
+    its distinct values. If value counts were requested (``was_counted``), the other columns hold
+    their most frequent values.
+
+    ``targets`` holds the target statistics of each column, if there is a target. Their ``level`` is
+    the index of a category among the weighted values, or -1 for any other category.
     """
 
-    _metadata = [  # noqa: RUF012 (an interface of pandas)
-        "n_drawn", "n_rows", "is_whole", "counts", "is_counted", "was_counted", "targets",
+    _metadata = [  # noqa: RUF012 (pandas defines this attribute)
+        "n_sampled", "n_rows", "is_whole", "counts", "is_counted", "was_counted", "targets",
     ]  # fmt: skip
-    n_drawn: int
+    n_sampled: int
     n_rows: int
     is_whole: bool
     counts: pd.DataFrame
@@ -69,38 +72,46 @@ class StandIn(pd.DataFrame):
 
     @property
     def _constructor(self) -> Any:
-        return StandIn
+        return SurrogateSample
 
     @classmethod
     def of_columns(
         cls, names: pd.Index[Any], columns: Sequence[ColumnValues], n_rows: int
-    ) -> StandIn:
-        """Put columns side by side; their samples have the same length."""
+    ) -> SurrogateSample:
+        """Build a surrogate sample from columns whose random samples have the same length."""
         n_values = max(len(column.values) for column in columns)
         values, counts = {}, {}
         for name, column in zip(names, columns, strict=True):
-            # Short columns repeat their last value, which then counts for no row.
+            # Shorter columns are padded by repeating their last value with a count of zero.
             at = np.minimum(np.arange(n_values), len(column.values) - 1)
             values[name] = np.concatenate([column.sample, column.values[at]])
             counts[name] = np.append(column.counts, np.zeros(n_values - len(column.counts)))
-        made = cls(values)
-        made.counts = pd.DataFrame(counts)
-        made.is_counted = pd.Series([column.is_counted for column in columns], made.columns)
-        made.n_drawn, made.n_rows, made.targets = len(columns[0].sample), n_rows, {}
-        made.is_whole = made.was_counted = False
-        return made
+        surrogate = cls(values)
+        surrogate.counts = pd.DataFrame(counts)
+        surrogate.is_counted = pd.Series(
+            [column.is_counted for column in columns], surrogate.columns
+        )
+        surrogate.n_sampled, surrogate.n_rows, surrogate.targets = (
+            len(columns[0].sample),
+            n_rows,
+            {},
+        )
+        surrogate.is_whole = surrogate.was_counted = False
+        return surrogate
 
     @classmethod
-    def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> StandIn:
-        """Return the stand-in of a small table of numbers."""
+    def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> SurrogateSample:
+        """Build a surrogate sample that contains all rows of a small numeric table."""
         columns = [ColumnValues(values, np.ones(len(rows)), True, values) for values in rows.T]
-        made = cls.of_columns(names, columns, len(rows))
-        made.is_whole = True
-        return made
+        surrogate = cls.of_columns(names, columns, len(rows))
+        surrogate.is_whole = True
+        return surrogate
 
     @classmethod
-    def of_summary(cls, summary: TableSummary, source: pd.DataFrame, was_counted: bool) -> StandIn:
-        """Return the stand-in of a table whose columns have the types of ``source``."""
+    def of_summary(
+        cls, summary: TableSummary, source: pd.DataFrame, was_counted: bool
+    ) -> SurrogateSample:
+        """Build a surrogate sample from a table's summary; ``source`` provides the dtypes."""
         if not (summary.n_rows and len(source.columns)):
             raise DataError(
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
@@ -108,130 +119,146 @@ class StandIn(pd.DataFrame):
             )
         types = source.dtypes.items()
         columns = [_describe(summary, str(name), dtype, was_counted) for name, dtype in types]
-        made = cls.of_columns(source.columns, columns, summary.n_rows)
-        made.was_counted = was_counted
+        surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
+        surrogate.was_counted = was_counted
         # Samples of non-numeric columns are rebuilt from counts, so their rows do not line up.
-        made.is_whole = made.n_drawn == made.n_rows and all(
+        surrogate.is_whole = surrogate.n_sampled == surrogate.n_rows and all(
             column.values.dtype.kind in "biuf" and not np.isnan(summary.sampled(str(name))).all()
             for name, column in zip(source.columns, columns, strict=True)
         )
-        made.targets = {
-            name: target_sums.place_levels(own.target, own.levels, len(column.values))
+        surrogate.targets = {
+            name: target_sums.index_categories(
+                stats.target, stats.category_counts, len(column.values)
+            )
             for name, column in zip(source.columns, columns, strict=True)
-            if (own := summary.columns[str(name)]).target is not None
+            if (stats := summary.columns[str(name)]).target is not None
         }
-        return made
+        return surrogate
 
     @classmethod
-    def side_by_side(cls, parts: Sequence[StandIn], names: pd.Index[Any], dtype: Any) -> StandIn:
-        """Join the stand-ins of several tables of numbers that have the same rows."""
-        n_drawn, columns = min(part.n_drawn for part in parts), []
+    def side_by_side(
+        cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: Any
+    ) -> SurrogateSample:
+        """Horizontally stack the surrogate samples of numeric tables that have the same rows."""
+        n_sampled, columns = min(part.n_sampled for part in parts), []
         for part in parts:
-            sample, values = part.drawn.to_numpy(dtype), part.counted.to_numpy(dtype)
-            if part.n_drawn > n_drawn:  # evenly spaced quantiles keep the distribution and range
-                ranks = np.linspace(0, part.n_drawn - 1, n_drawn).round().astype(np.intp)
+            sample, values = part.sampled_rows.to_numpy(dtype), part.counted.to_numpy(dtype)
+            if (
+                part.n_sampled > n_sampled
+            ):  # evenly spaced quantiles keep the distribution and range
+                ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
                 sample = np.sort(sample, axis=0)[ranks]
-            counts = part.own_counts.to_numpy()
-            columns += [*map(ColumnValues, values.T, counts.T, part.own_is_counted, sample.T)]
-        made = cls.of_columns(names, columns, parts[0].n_rows)
-        made.is_whole = all(part.is_whole for part in parts)
-        return made
+            counts = part.selected_counts.to_numpy()
+            columns += [*map(ColumnValues, values.T, counts.T, part.selected_is_counted, sample.T)]
+        surrogate = cls.of_columns(names, columns, parts[0].n_rows)
+        surrogate.is_whole = all(part.is_whole for part in parts)
+        return surrogate
 
-    def follow(self, values: Any, columns: list[int], names: pd.Index[Any]) -> StandIn:
-        """Return the stand-in of a table whose values were made from those in these columns."""
-        made = StandIn(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
-        made.counts = self.own_counts.take(columns, axis=1).set_axis(names, axis=1)
-        made.is_counted = self.own_is_counted.take(columns).set_axis(names)
-        made.n_drawn, made.n_rows = self.n_drawn, self.n_rows
-        made.is_whole, made.was_counted = self.is_whole, self.was_counted
+    def derive(self, values: Any, columns: list[int], names: pd.Index[Any]) -> SurrogateSample:
+        """Return the surrogate sample of an element-wise transform of this table.
+
+        ``values`` are the transformed rows, and ``columns[j]`` is the input column of output ``j``.
+        """
+        surrogate = SurrogateSample(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
+        surrogate.counts = self.selected_counts.take(columns, axis=1).set_axis(names, axis=1)
+        surrogate.is_counted = self.selected_is_counted.take(columns).set_axis(names)
+        surrogate.n_sampled, surrogate.n_rows = self.n_sampled, self.n_rows
+        surrogate.is_whole, surrogate.was_counted = self.is_whole, self.was_counted
         sources = zip(names, self.columns[columns], strict=True)
-        made.targets = {name: self.targets[source] for name, source in sources if self.targets}
-        return made
+        surrogate.targets = {name: self.targets[source] for name, source in sources if self.targets}
+        return surrogate
 
-    def rounded(self) -> StandIn:
+    def rounded(self) -> SurrogateSample:
         """Return a copy marked as exact only up to rounding, so that encoders do not use it."""
-        made = self.copy(deep=False)
-        made.is_counted, made.was_counted = self.is_counted & False, False
-        return made
+        surrogate = self.copy(deep=False)
+        surrogate.is_counted, surrogate.was_counted = self.is_counted & False, False
+        return surrogate
 
     @property
     def has_moments(self) -> bool:
         """Whether the counts of every numeric column cover all rows."""
         is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
-        return bool(np.all(self.own_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
+        return bool(np.all(self.selected_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
 
     @property
-    def own_counts(self) -> pd.DataFrame:
-        """The counts of the columns that are still here, after some were selected."""
+    def selected_counts(self) -> pd.DataFrame:
+        """`counts`, restricted to the columns that remain after a column selection."""
         return self.counts[self.columns]
 
     @property
-    def own_is_counted(self) -> pd.Series[bool]:
-        """`is_counted` for the columns that are still here."""
+    def selected_is_counted(self) -> pd.Series[bool]:
+        """`is_counted`, restricted to the columns that remain after a column selection."""
         return self.is_counted[self.columns]
 
     @property
-    def drawn(self) -> pd.DataFrame:
-        """The sample of the rows, for quantiles."""
-        return pd.DataFrame(self.iloc[: self.n_drawn])
+    def sampled_rows(self) -> pd.DataFrame:
+        """The random sample of the rows, from which quantiles are estimated."""
+        return pd.DataFrame(self.iloc[: self.n_sampled])
 
     @property
-    def counted(self) -> StandIn:
-        """The values with counts."""
+    def counted(self) -> SurrogateSample:
+        """The weighted values, whose weights are in `counts`."""
         return self.iloc[len(self) - len(self.counts) :]
 
     def totals(self, column: int) -> pd.Series[float]:
-        """Count the rows of each distinct value of a column, in sorted order; NaN comes last."""
-        counts = self.own_counts.iloc[:, column]
+        """Return the row count of each distinct value of a column, in order with NaN last."""
+        counts = self.selected_counts.iloc[:, column]
         values = pd.Series(self.counted.iloc[:, column].to_numpy())
         return counts.groupby(values, dropna=False).sum()
 
     def moments(self) -> tuple[NDArray[np.int64], NDArray[np.float64], NDArray[np.float64]]:
-        """Return the known values, the mean and the variance of each column."""
+        """Return the number of non-missing values, the mean and the variance of each column."""
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
-        counts, values = self.own_counts.to_numpy() * is_known, np.where(is_known, values, 0.0)
+        counts, values = self.selected_counts.to_numpy() * is_known, np.where(is_known, values, 0.0)
         n = counts.sum(axis=0)
-        with np.errstate(invalid="ignore"):  # no known value: the mean is NaN, as in scikit-learn
+        with np.errstate(invalid="ignore"):  # an all-missing column gets NaN, as in scikit-learn
             mean = (counts * values).sum(axis=0) / n
             variance = (counts * (values - mean) ** 2).sum(axis=0) / n
         return np.rint(n).astype(np.int64), mean, variance
 
 
 def make_summariser(table: FrameEncoding, counts: bool) -> Any:
-    """Return the function with which `sum_partitions` summarises a table for its stand-in.
+    """Return the per-partition function that `sum_partitions` needs to build a surrogate sample.
 
-    With ``counts``, it counts distinct values, even numeric ones, and sums the target for each.
+    With ``counts``, it also counts distinct values, even numeric ones, and aggregates the target
+    per value.
     """
-    return bind_form(partial(_summarise, table.columns, counts), table.form)
+    return bind_converter(partial(_summarise, table.columns, counts), table.converter)
 
 
 def _summarise(
-    columns: pd.Index[Any], counts: bool, form: Callable[[Any], Any], part: Any, number: int, y: Any
+    columns: pd.Index[Any],
+    counts: bool,
+    converter: Callable[[Any], Any],
+    part: Any,
+    number: int,
+    y: Any,
 ) -> TableSummary:
     groups = None if y is None else target_sums.group_rows(part, y, number)
-    rows = part if form is unchanged else as_frame(part, form, columns)
+    rows = part if converter is unchanged else as_frame(part, converter, columns)
     return summarise_frame(
         rows, number, {*map(str, columns)} if counts else (), [*columns], y, groups
     )
 
 
 def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> ColumnValues:
-    """Choose the values that stand in for a column."""
-    column, drawn = summary.columns[name], summary.sampled(name)
+    """Build the weighted values and the random sample that represent one column."""
+    column, sampled_rows = summary.columns[name], summary.sampled(name)
     n_known = summary.n_rows - column.n_missing
-    is_counted = column.levels.total() + column.n_infinite >= n_known
+    is_counted = column.category_counts.total() + column.n_infinite >= n_known
     values: NDArray[Any]
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
-    if is_numeric and not is_counted and not (was_counted and column.levels):
-        values, counts = _points(column.numbers)
-    elif column.times.days.n_finite and not column.levels:
-        # It is a single time, which scikit-learn refuses as a number.
+    if is_numeric and not is_counted and not (was_counted and column.category_counts):
+        values, counts = _match_moments(column.numbers)
+    elif column.times.days.n_finite and not column.category_counts:
+        # A datetime column is represented by one date string, which scikit-learn rejects as
+        # non-numeric.
         values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
         counts = np.array([float(n_known)])
     else:
-        values = type_levels([*column.levels], dtype)
-        counts = np.array([*column.levels.values()], np.float64)
+        values = cast_categories([*column.category_counts], dtype)
+        counts = np.array([*column.category_counts.values()], np.float64)
     is_number = values.dtype.kind in "biuf"
     if column.n_infinite and is_number:
         values, counts = np.append(values, np.inf), np.append(counts, column.n_infinite)
@@ -239,26 +266,27 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
     if column.n_missing or not len(values):
         values = values if is_number else values.astype(object)
         values, counts = np.append(values, np.nan), np.append(counts, column.n_missing)
-    sample: NDArray[Any] = drawn
-    has_numbers = is_number and not np.isnan(drawn).all()
+    sample: NDArray[Any] = sampled_rows
+    has_numbers = is_number and not np.isnan(sampled_rows).all()
     if is_counted or not has_numbers:
-        sample = _spread(values, counts, len(drawn))
-        if pd.isna(sample).all() and len(known[0]):  # nearly all are missing
-            sample = _spread(*known, len(drawn))
-        if has_numbers:  # in the order of the sampled rows, so that columns vary together
-            sample[np.argsort(drawn, kind="stable")] = np.sort(sample)
+        sample = _repeat_by_counts(values, counts, len(sampled_rows))
+        if pd.isna(sample).all() and len(known[0]):  # nearly all values are missing
+            sample = _repeat_by_counts(*known, len(sampled_rows))
+        if has_numbers:  # follow the ranks of the sampled rows, to preserve correlations
+            sample[np.argsort(sampled_rows, kind="stable")] = np.sort(sample)
     else:
         sample[np.nanargmin(sample)] = np.nanmin(values)
         sample[np.nanargmax(sample)] = np.nanmax(values)
     return ColumnValues(values, counts, is_counted, sample)
 
 
-def _points(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Choose two numbers with the mean and the variance of others, and add the lowest.
+def _match_moments(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return three weighted points with the same mean, variance and range as a column.
 
-    One of the two is the highest. The other is above the lowest (Bhatia & Davis, 2000).
+    The maximum and a second point match the mean and the variance. The Bhatia-Davis inequality
+    (2000) ensures that the second point is not below the minimum, which is added with weight zero.
     """
-    if not numbers.minimum < numbers.mean < numbers.maximum:  # constant, to rounding
+    if not numbers.minimum < numbers.mean < numbers.maximum:  # constant, up to rounding error
         return np.array([numbers.maximum, numbers.minimum]), np.array(
             [float(numbers.n_finite), 0.0]
         )
@@ -269,10 +297,12 @@ def _points(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.
     return values, np.array([n_highest, numbers.n_finite - n_highest, 0.0])
 
 
-def _spread(values: NDArray[Any], counts: NDArray[np.float64], n_drawn: int) -> NDArray[Any]:
-    """Repeat values by their counts, in proportion."""
+def _repeat_by_counts(
+    values: NDArray[Any], counts: NDArray[np.float64], n_sampled: int
+) -> NDArray[Any]:
+    """Return a sample of ``n_sampled`` values, each repeated in proportion to its count."""
     ends = np.cumsum(counts)
-    ranks = (np.arange(n_drawn) + 0.5) * (ends[-1] / max(n_drawn, 1))
+    ranks = (np.arange(n_sampled) + 0.5) * (ends[-1] / max(n_sampled, 1))
     at = np.minimum(np.searchsorted(ends, ranks, side="right"), len(values) - 1)
     spread: NDArray[Any] = values[at]
     return spread

@@ -1,7 +1,8 @@
-"""Summaries of the columns of a table, made for each partition and added in order.
+"""Summary statistics of a table's columns, computed per partition and merged in order.
 
-Counts are exact, and so are the means and ranges of numbers and times that are no text. Those in
-text, and quantiles, come from a random sample of the rows, which is all of them in a small table.
+Counts are exact, and so are the means and ranges of numeric and datetime columns. Quantiles, and
+the statistics of numbers and datetimes stored as text, are estimated from a random sample of the
+rows. For a small table, the sample contains every row.
 """
 
 from __future__ import annotations
@@ -20,18 +21,18 @@ from numpy.typing import NDArray
 
 from dask_dml._data.columns import parse_text, target_sums
 from dask_dml._data.columns.dates import as_days, time_parts
-from dask_dml._data.columns.parse_text import ISO, NumberForm, TextSummary
+from dask_dml._data.columns.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._data.compute import run_sum
 from dask_dml._data.dask_collections import is_dask_frame, pair_partitions
 from dask_dml._data.dtypes import (
     ANY_FORM,
-    LEVEL,
+    CATEGORY,
     TIME,
     as_text,
+    category_name,
     factorise,
     join_types,
     kind_of,
-    level_name,
     plain_column,
     read_floats,
     read_times,
@@ -41,31 +42,31 @@ from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml.errors import DataError
 
-# Values in the sample, which take 16 MB, and the fewest and the most rows. Quantiles of so few rows
-# have rank errors below 2 % with 99 % probability, and those of so many below 0.5 %.
+# The random sample holds about `_SAMPLE_VALUES` values (16 MB), within the row limits below. With
+# 99 % probability, quantiles have a rank error below 2 % at the minimum and 0.5 % at the maximum.
 _SAMPLE_VALUES = 2**21
-_FEWEST_ROWS, _MOST_ROWS = 2**12, 2**16
-# Levels of a column that are counted. Models have at most a few thousand of them.
-COUNTED_LEVELS = 50_000
-# Rows that are looked at before all are counted.
-_FEW_ROWS = 1000
-# Distinct numbers that are counted as levels too, in case they are codes.
-_COUNTED_NUMBERS = 100
+_MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
+# At most this many categories are counted per column. Models use at most a few thousand.
+MAX_COUNTED_CATEGORIES = 50_000
+# About this many values are probed to decide whether counting all distinct values is worthwhile.
+_PROBE_ROWS = 1000
+# Numeric columns with up to this many distinct values get value counts too, as they may be codes.
+_MAX_COUNTED_NUMBERS = 100
 _NO_ROWS = ColumnStatistics()
-# The type of sampled text. Objects would take four times the memory.
+# The dtype of sampled text. An object array would take four times the memory.
 _TEXT = np.dtypes.StringDType(na_object=None)
 
 
 @dataclass(frozen=True)
 class Calendar:
-    """Times in days since 1970, and the values that each of their `time_parts` takes."""
+    """Statistics of datetimes in days since 1970, and the distinct values of each date part."""
 
     days: ColumnStatistics = _NO_ROWS
     parts: dict[str, set[int]] = field(default_factory=dict)
 
     @classmethod
     def of_times(cls, times: NDArray[np.datetime64]) -> Calendar:
-        """Summarise times; missing ones are left out."""
+        """Summarise an array of datetimes, ignoring NaT."""
         times = times[~np.isnat(times)]
         days = value_statistics(as_days(times))
         parts = time_parts(times).items()
@@ -79,14 +80,17 @@ class Calendar:
 
 @dataclass
 class ColumnSummary:
-    """Summary of one column in some rows; ``+`` adds the rows after them.
+    """Summary statistics of one column; ``+`` merges in the summary of later rows.
 
-    ``type`` is that of `type_of`, or "" if all values are missing. ``numbers`` are finite, and
-    infinite values are not missing. Numbers and times in text are in ``text`` alone. If
-    ``is_numbered``, the numbers are integers, each of which was found once in its partition.
-    ``levels`` has the rows of each level, but not of many distinct numbers. ``n_uncounted`` rows
-    have other levels, and ``n_words`` are in the rows of ``levels``. ``target`` has the sums of a
-    target by the levels, if one is given; see `dask_dml._data.columns.target_sums`.
+    ``type`` is the result of `type_of`, or "" if all values are missing. ``numbers`` covers only
+    finite values; infinite ones are counted in ``n_infinite``, not in ``n_missing``. Numbers and
+    datetimes stored as text appear only in ``text``. ``is_id_like`` is set if the values are unique
+    within each partition and, if numeric, are integers.
+
+    ``category_counts`` holds the row count of each category, and is empty for a numeric column with
+    many distinct values. ``n_uncounted`` is the number of rows whose category was too rare to be
+    kept, and ``n_words`` is the total number of words in the counted rows. ``target`` holds target
+    statistics per category, if there is a target; see `dask_dml._data.columns.target_sums`.
     """
 
     type: str = ""
@@ -94,33 +98,33 @@ class ColumnSummary:
     n_infinite: int = 0
     numbers: ColumnStatistics = _NO_ROWS
     times: Calendar = field(default_factory=Calendar)
-    is_numbered: bool = True
+    is_id_like: bool = True
     text: TextSummary = field(default_factory=TextSummary)
     zone: str | None = None
-    levels: Counter[str] = field(default_factory=Counter)
+    category_counts: Counter[str] = field(default_factory=Counter)
     n_uncounted: int = 0
     n_words: int = 0
     target: pd.DataFrame | None = None
 
     def __add__(self, other: ColumnSummary) -> ColumnSummary:
-        levels = self.levels + other.levels
-        n_levels = levels.total()
-        if len(levels) > COUNTED_LEVELS:
-            levels = Counter(dict(levels.most_common(COUNTED_LEVELS)))
+        counts = self.category_counts + other.category_counts
+        n_counted = counts.total()
+        if len(counts) > MAX_COUNTED_CATEGORIES:
+            counts = Counter(dict(counts.most_common(MAX_COUNTED_CATEGORIES)))
         target = None
         if self.target is not None and other.target is not None:
-            target = target_sums.add_sums([self.target, other.target], levels)
+            target = target_sums.add_sums([self.target, other.target], counts)
         return ColumnSummary(
             join_types(self.type, other.type),
             self.n_missing + other.n_missing,
             self.n_infinite + other.n_infinite,
             self.numbers + other.numbers,
             self.times + other.times,
-            self.is_numbered and other.is_numbered,
+            self.is_id_like and other.is_id_like,
             self.text + other.text,
             self.zone or other.zone,
-            levels,
-            self.n_uncounted + other.n_uncounted + n_levels - levels.total(),
+            counts,
+            self.n_uncounted + other.n_uncounted + n_counted - counts.total(),
             self.n_words + other.n_words,
             target,
         )
@@ -128,12 +132,13 @@ class ColumnSummary:
 
 @dataclass
 class TableSummary:
-    """Summaries of all columns, and a random sample of the rows; ``+`` adds the rows after them.
+    """Column summaries and a random sample of a table; ``+`` merges in the summary of later rows.
 
-    ``partitions`` has the rows of each partition, and ``complete`` those without a missing value.
-    ``sample`` has each column's values in the sampled rows, which are those of the smallest
-    ``ranks``: floats, times, or text and None; categories are left out. ``drawn`` has these rows as
-    they are, with their target as the index, if there is one and no column is counted.
+    ``partitions`` holds the length of each partition, and ``complete`` its number of rows without
+    missing values. The sample consists of the rows with the smallest random ``ranks``. ``sample``
+    holds each column's values in those rows as floats, datetimes, or strings and None; columns of
+    categorical dtype are not sampled. ``sampled_rows`` holds the same rows unconverted, indexed by
+    their target. It is None if there is no target, or if value counts were requested.
     """
 
     partitions: tuple[int, ...]
@@ -141,7 +146,7 @@ class TableSummary:
     columns: dict[str, ColumnSummary]
     ranks: NDArray[np.uint64]
     sample: dict[str, NDArray[Any]]
-    drawn: pd.DataFrame | None = None
+    sampled_rows: pd.DataFrame | None = None
 
     @property
     def n_rows(self) -> int:
@@ -151,25 +156,25 @@ class TableSummary:
     def __add__(self, other: TableSummary) -> TableSummary:
         ranks = np.concatenate([self.ranks, other.ranks])
         kept = _draw_rows(ranks, len(self.columns))
-        drawn = None
-        if self.drawn is not None and other.drawn is not None:
-            drawn = pd.concat([self.drawn, other.drawn]).iloc[kept]
+        sampled_rows = None
+        if self.sampled_rows is not None and other.sampled_rows is not None:
+            sampled_rows = pd.concat([self.sampled_rows, other.sampled_rows]).iloc[kept]
         return TableSummary(
             self.partitions + other.partitions,
             self.complete + other.complete,
             {name: column + other.columns[name] for name, column in self.columns.items()},
             ranks[kept],
             {name: _join(rows, other.sample[name])[kept] for name, rows in self.sample.items()},
-            drawn,
+            sampled_rows,
         )
 
-    def sampled(self, name: str, form: NumberForm = ANY_FORM) -> NDArray[np.float64]:
-        """Return the numbers of a column in the sampled rows, with NaN for other values."""
+    def sampled(self, name: str, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
+        """Return a column's sampled values as numbers, with NaN for non-numeric values."""
         values = self.sample[name]
         return values if values.dtype.kind == "f" else read_floats(_as_series(values), form)
 
-    def numbers(self, name: str, form: NumberForm) -> ColumnStatistics:
-        """Return the statistics of a column's numbers, also of those in text of this form."""
+    def numbers(self, name: str, form: NumberFormat) -> ColumnStatistics:
+        """Return a column's numeric statistics, including numbers stored as text in ``form``."""
         column = self.columns[name]
         n_in_text = 0 if form == ANY_FORM else parse_text.count_numbers(column.text, form)
         if not n_in_text:
@@ -180,7 +185,7 @@ class TableSummary:
         )
 
     def times(self, name: str, form: str) -> Calendar:
-        """Return the times of a column, also those in text of this form or in ISO 8601."""
+        """Return a column's datetime statistics, including text in ``form`` or ISO 8601."""
         column = self.columns[name]
         n_in_text = sum(column.text.times[each] for each in {form, ISO})
         if not n_in_text:
@@ -196,12 +201,12 @@ class TableSummary:
         return Calendar(days, whole.parts)
 
     def sampled_days(self, name: str, form: str) -> NDArray[np.float64]:
-        """Return the times of a column in the sampled rows as days, with NaN for other values."""
+        """Return a column's sampled values as days since 1970, with NaN for non-datetimes."""
         return as_days(read_times(_as_series(self.sample[name]), self.columns[name].zone, form))
 
 
 def _scale(sample: ColumnStatistics, n: int) -> ColumnStatistics:
-    """Return the statistics of ``n`` numbers, of which these are a sample."""
+    """Extrapolate the statistics of a sample to a population of ``n`` values."""
     scatter = sample.scatter * (n / max(sample.n_finite, 1))
     return replace(sample, n_finite=n if sample.n_finite else 0, scatter=scatter)
 
@@ -211,25 +216,25 @@ def _as_series(sample: NDArray[Any]) -> pd.Series[Any]:
 
 
 def _join(first: NDArray[Any], second: NDArray[Any]) -> NDArray[Any]:
-    """Concatenate values, also of a column that is text in some partitions only."""
+    """Concatenate two samples, whose dtypes differ if the column is text in only one partition."""
     if first.dtype != second.dtype:
         first, second = first.astype(object), second.astype(object)
     return np.concatenate([first, second])
 
 
 def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
-    """Choose the sample of a table with so many columns."""
-    n_drawn = min(max(_SAMPLE_VALUES // max(n_columns, 1), _FEWEST_ROWS), _MOST_ROWS)
-    return choose_rows(ranks, n_drawn)
+    """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
+    n_sampled = min(max(_SAMPLE_VALUES // max(n_columns, 1), _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
+    return choose_rows(ranks, n_sampled)
 
 
 def summarise_table(
     table: Any, counted: Collection[str] = (), is_local: bool = False, y: Any = None
 ) -> TableSummary:
-    """Summarise a pandas DataFrame, or a dask DataFrame partition by partition.
+    """Summarise a pandas DataFrame, or a Dask DataFrame partition by partition.
 
-    `summarise_frame` explains ``counted``. Threads of this process do it if the data ``is_local``.
-    With a target y, the sampled rows are kept with it.
+    See `summarise_frame` for ``counted`` and ``y``. If ``is_local`` is set, the partitions are
+    computed by threads in this process.
     """
     if not is_dask_frame(table):
         return summarise_frame(table, counted=counted, y=y)
@@ -239,10 +244,10 @@ def summarise_table(
 
 
 def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
-    """Read a dask DataFrame once, and add ``summarise(part, number, y=...)`` of its partitions."""
+    """Sum ``summarise(part, number, y=...)`` over the partitions of a DataFrame in one pass."""
     task = delayed(_summarise_partition, pure=False)
     pairs = enumerate(pair_partitions(frame, y))
-    return run_sum([task(summarise, part, i, own) for i, (part, own) in pairs], is_local)
+    return run_sum([task(summarise, part, i, y_part) for i, (part, y_part) in pairs], is_local)
 
 
 def _summarise_partition(summarise: Any, part: Any, number: int, y: Any) -> Any:
@@ -250,9 +255,9 @@ def _summarise_partition(summarise: Any, part: Any, number: int, y: Any) -> Any:
 
 
 def release_unused_memory() -> None:
-    """Give back the memory of earlier partitions, which PyArrow keeps after reading Parquet files.
+    """Release the memory that PyArrow's pool retains after reading earlier Parquet partitions.
 
-    Otherwise workers with little memory are paused or killed.
+    Otherwise Dask pauses or kills workers that have little memory.
     """
     pyarrow: Any = sys.modules.get("pyarrow")
     if pyarrow is not None:
@@ -267,11 +272,11 @@ def summarise_frame(
     y: NDArray[Any] | None = None,
     groups: NDArray[np.int64] | None = None,
 ) -> TableSummary:
-    """Summarise one partition of a table, which has these ``columns``, perhaps in another order.
+    """Summarise one partition, after selecting and ordering ``columns`` if they are given.
 
-    In the columns ``counted``, many distinct numbers and times are counted too, and the target y is
-    summed by their levels and the ``groups`` of the rows. If there is no such column, the sampled
-    rows are kept with their target.
+    The columns in ``counted`` get value counts even if they hold many distinct numbers or
+    datetimes, and the target ``y`` is aggregated by their categories and by ``groups``. If ``y`` is
+    given and ``counted`` is empty, the sampled rows are stored together with their target.
     """
     release_unused_memory()
     if absent := [name for name in columns or () if name not in frame.columns]:
@@ -280,30 +285,32 @@ def summarise_frame(
     ranks = rank_rows(_number_rows(frame.index, partition))
     rows = _draw_rows(ranks, frame.shape[1])
     target = None if y is None or groups is None else target_sums.describe_target(y, groups)
-    drawn = None if y is None or counted else frame.iloc[rows].set_axis(y[rows])
+    sampled_rows = None if y is None or counted else frame.iloc[rows].set_axis(y[rows])
     is_complete = np.ones(len(frame), bool)
-    found, sample = {}, {}
+    summaries, sample = {}, {}
     for j, name in enumerate(map(str, frame.columns)):
         column = plain_column(frame.iloc[:, j])
         is_complete &= column.notna().to_numpy()
-        found[name], sample[name] = _summarise_column(column, rows, name in counted)
+        summaries[name], sample[name] = _summarise_column(column, rows, name in counted)
         if target is not None and name in counted:
-            found[name].target = target_sums.sum_by_level(column, target, found[name].levels)
+            summaries[name].target = target_sums.sum_by_category(
+                column, target, summaries[name].category_counts
+            )
     n_complete = int(is_complete.sum())
-    return TableSummary((len(frame),), (n_complete,), found, ranks[rows], sample, drawn)
+    return TableSummary((len(frame),), (n_complete,), summaries, ranks[rows], sample, sampled_rows)
 
 
 def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
-    """Leave out the rows of a partition that `TableSummary` does not count as complete."""
+    """Drop the rows that have a missing value, by the same rule as `TableSummary.complete`."""
     columns = [plain_column(part[name]) for name in part.columns]
     return part[np.all([column.notna() for column in columns], axis=0)]
 
 
 def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
-    """Number the rows of a partition, if possible as in the whole table.
+    """Assign an id to each row of a partition, matching its position in the table if possible.
 
-    This is so if their index counts on from earlier partitions. Otherwise, each partition has
-    numbers of its own.
+    The index is used if it consists of increasing integers and does not restart at 0 in this
+    partition. Otherwise the ids come from a range that is reserved for the partition.
     """
     if index.dtype.kind in "iu" and index.is_monotonic_increasing and index.is_unique:
         numbers: NDArray[np.int64] = index.to_numpy(np.int64)
@@ -315,59 +322,62 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
 def _summarise_column(
     column: pd.Series[Any], rows: NDArray[np.intp], is_counted: bool
 ) -> tuple[ColumnSummary, NDArray[Any]]:
-    """Summarise a column, and return its values in some of its rows."""
-    found = ColumnSummary(n_missing=int(column.isna().sum()))
-    if found.n_missing == len(column):
-        return found, np.full(len(rows), np.nan)
-    found.type, kind = type_of(column), kind_of(column)
-    if kind == LEVEL or is_counted:
-        levels, counts = _count_levels(found, column)
-    if kind == LEVEL:
+    """Return the summary of a column and its values in the sampled ``rows``."""
+    summary = ColumnSummary(n_missing=int(column.isna().sum()))
+    if summary.n_missing == len(column):
+        return summary, np.full(len(rows), np.nan)
+    summary.type, kind = type_of(column), kind_of(column)
+    if kind == CATEGORY or is_counted:
+        categories, counts = _count_categories(summary, column)
+    if kind == CATEGORY:
         if isinstance(column.dtype, pd.CategoricalDtype):
-            return found, np.full(len(rows), np.nan)
-        found.text = parse_text.summarise_text(levels, counts)
-        found.is_numbered = bool(counts.max() == 1)
+            return summary, np.full(len(rows), np.nan)
+        summary.text = parse_text.summarise_text(categories, counts)
+        summary.is_id_like = bool(counts.max() == 1)
         from pyarrow import compute
 
         text = as_text(column.iloc[rows])
-        sample = compute.utf8_slice_codeunits(
-            text, 0, parse_text.LONGEST + 1
-        )  # no number is longer
-        return found, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
+        # Longer text is never parsed, so one character beyond the limit is enough to reject it.
+        sample = compute.utf8_slice_codeunits(text, 0, parse_text.MAX_TEXT_BYTES + 1)
+        return summary, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
     if kind == TIME:
         zone = getattr(column.dtype, "tz", None)
         if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
             zone = "UTC"
-        found.zone = None if zone is None else str(zone)
-        times = read_times(column, found.zone)
-        found.times = Calendar.of_times(times)
-        return found, times[rows]
+        summary.zone = None if zone is None else str(zone)
+        times = read_times(column, summary.zone)
+        summary.times = Calendar.of_times(times)
+        return summary, times[rows]
     numbers = read_floats(column)
     known = numbers[np.isfinite(numbers)]
-    found.n_infinite = int(np.isinf(numbers).sum())
-    found.numbers = value_statistics(known)
-    # A few rows mostly tell enough: reading all of them takes longer than the moments.
-    few = known[:: max(len(known) // _FEW_ROWS, 1)]
+    summary.n_infinite = int(np.isinf(numbers).sum())
+    summary.numbers = value_statistics(known)
+    # Counting distinct values costs more than the moments, so probe a small subsample first.
+    few = known[:: max(len(known) // _PROBE_ROWS, 1)]
     n_distinct = len(np.unique(few))
-    if not found.levels and n_distinct <= _COUNTED_NUMBERS:
+    if not summary.category_counts and n_distinct <= _MAX_COUNTED_NUMBERS:
         distinct = pd.Series(known).value_counts()
-        if len(distinct) <= _COUNTED_NUMBERS:
-            found.levels = Counter({level_name(x): n for x, n in distinct.to_dict().items()})
-    is_numbered = n_distinct == len(few) and np.all(known == np.rint(known))
-    found.is_numbered = bool(is_numbered) and pd.Series(known).is_unique
-    return found, numbers[rows]
+        if len(distinct) <= _MAX_COUNTED_NUMBERS:
+            summary.category_counts = Counter(
+                {category_name(x): n for x, n in distinct.to_dict().items()}
+            )
+    is_id_like = n_distinct == len(few) and np.all(known == np.rint(known))
+    summary.is_id_like = bool(is_id_like) and pd.Series(known).is_unique
+    return summary, numbers[rows]
 
 
-def _count_levels(found: ColumnSummary, column: pd.Series[Any]) -> tuple[Any, NDArray[np.int64]]:
-    """Count the levels of a column, and return their names and rows."""
-    codes, levels = factorise(column)
-    text = as_text(levels)
+def _count_categories(
+    summary: ColumnSummary, column: pd.Series[Any]
+) -> tuple[Any, NDArray[np.int64]]:
+    """Record a column's category counts in ``summary``; return all categories and their counts."""
+    codes, categories = factorise(column)
+    text = as_text(categories)
     counts = np.bincount(codes[codes >= 0], minlength=len(text))
-    kept = np.flatnonzero(counts)  # categories may have no rows
-    if len(kept) > COUNTED_LEVELS:
-        kept = np.sort(np.argsort(-counts, kind="stable")[:COUNTED_LEVELS])
+    kept = np.flatnonzero(counts)  # skip unused categories
+    if len(kept) > MAX_COUNTED_CATEGORIES:
+        kept = np.sort(np.argsort(-counts, kind="stable")[:MAX_COUNTED_CATEGORIES])
     for name, count in zip(text.take(kept).to_pylist(), counts[kept].tolist(), strict=True):
-        found.levels[name] += count  # two may have the same name, if a column mixes types
-    found.n_uncounted = int(counts.sum()) - found.levels.total()
-    found.n_words = sum(n * len(name.split()) for name, n in found.levels.items())
+        summary.category_counts[name] += count  # names can collide in a column of mixed types
+    summary.n_uncounted = int(counts.sum()) - summary.category_counts.total()
+    summary.n_words = sum(n * len(name.split()) for name, n in summary.category_counts.items())
     return text, counts

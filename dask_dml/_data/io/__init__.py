@@ -1,1 +1,1 @@
-"""Rows of any container and files, as arrays, frames and datasets."""
+"""Reads files into DataFrames, and writes files, DataFrames and arrays to datasets."""

@@ -1,6 +1,6 @@
-"""CSV files as parts of one table, whose columns have the same types in all files.
+"""Reads CSV files as parts of one table, with the same column types in all files.
 
-The separator and the encoding are found for each file.
+The separator and the encoding are detected separately for each file.
 """
 
 from __future__ import annotations
@@ -29,40 +29,43 @@ from dask_dml._data.io.file_schema import (
     CsvOptions,
     File,
     arrow,
+    blank_missing,
     convert_column,
-    hide_missing,
     unique_names,
 )
 from dask_dml.errors import IngestError
 
-# The encoding of text that is not in UTF-8: that of Windows in western Europe, which includes
-# nearly all of latin-1.
-_OLDER_ENCODING = "cp1252"
-# Bytes of a file in one part.
+# Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
+# covers nearly all of latin-1.
+_FALLBACK_ENCODING = "cp1252"
+# Large files are split into parts of about this many bytes.
 PART_BYTES = 48 * 2**20
-# Bytes and rows at the beginning of a file that tell its names and its separator.
+# The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES, _HEAD_ROWS = 2**20, 100
 _SEPARATORS = (",", ";", "\t", "|")
-# How files begin in encodings that are not like ASCII; a name seldom begins with another letter.
-_BEGINNINGS = {
+# These leading bytes identify encodings that are not ASCII-compatible. The last two patterns, for
+# files without a byte order mark, assume that the first column name starts with a Latin letter.
+_ENCODING_SIGNATURES = {
     re.compile(rb"\xff\xfe\0\0"): "utf-32",
     re.compile(rb"\xff\xfe|\xfe\xff"): "utf-16",
     re.compile(rb"[^\0]\0"): "utf-16-le",
     re.compile(rb"\0[^\0]"): "utf-16-be",
 }
-# The first line that Excel understands.
+# Excel lets a file declare its separator in a first line such as "sep=;".
 _SEP_LINE = re.compile("sep=(.)[\r\n]+")
-# Numbers other than years, and text after a comma and a blank, are no names of columns.
+# A field is probably not a column name if it is a number other than a year, or if it starts with
+# whitespace, as happens when a sentence is split at its commas.
 _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 
 
 @dataclass(frozen=True)
 class CsvPart:
-    """Some rows of a CSV file, with the names of its columns in their order.
+    """A byte range of a CSV file, along with the file's format and its column names in order.
 
-    The last name is empty if rows end with a separator. The part has the lines that begin between
-    two offsets in the file; ``end`` is None for the rest of it. Files that are not ``is_seekable``
-    are read from their beginning. ``note`` is a line before the names.
+    The part contains the lines that start between the offsets ``start`` and ``end``, where None
+    means the end of the file. The last name is empty if the rows have a trailing separator. If
+    ``is_seekable`` is False, the file must be read from the beginning. ``note`` is the first line
+    of any preamble before the header.
     """
 
     file: File
@@ -76,24 +79,24 @@ class CsvPart:
 
     @property
     def columns(self) -> list[str]:
-        """Names of the columns that have values."""
+        """The column names, without the empty one that a trailing separator produces."""
         return [name for name in self.names if name]
 
 
 def read_head(file: File, options: CsvOptions) -> CsvPart:
-    """Find encoding, separator and names of a file, whose rows then are one part."""
+    """Detect a file's encoding, separator and header, and return all of its rows as one part."""
     if file.path.lower().endswith(".zip"):
         _check_archive(file)
     with file.open("infer") as stream:
         content = stream.read(_HEAD_BYTES)
-        begins = (name for begin, name in _BEGINNINGS.items() if begin.match(content))
+        begins = (name for begin, name in _ENCODING_SIGNATURES.items() if begin.match(content))
         encoding = codecs.lookup(options.encoding or next(begins, "utf-8")).name
         try:
-            text = codecs.getincrementaldecoder(encoding)().decode(content)  # it may be cut off
+            text = codecs.getincrementaldecoder(encoding)().decode(content)  # may end mid-character
         except UnicodeDecodeError:
             if options.encoding:
                 raise
-            encoding = _OLDER_ENCODING
+            encoding = _FALLBACK_ENCODING
             text = content.decode(encoding)
     is_wide = encoding.startswith(("utf-16", "utf-32"))
     is_seekable = not (is_wide or file.path.lower().endswith(COMPRESSIONS)) and b"\n" in content
@@ -107,9 +110,9 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
         start, text = start + len(marked[0]), text[marked.end() :]
         separators = separators if options.sep else [marked[1]]
     is_cut = len(content) == _HEAD_BYTES
-    found = {sep: _first_rows(text, sep, is_cut) for sep in separators}
-    sep = max(found, key=lambda each: _fitness(*found[each]))
-    n_notes, (first, *others) = found[sep]
+    candidates = {sep: _first_rows(text, sep, is_cut) for sep in separators}
+    sep = max(candidates, key=lambda each: _score_separator(*candidates[each]))
+    n_notes, (first, *others) = candidates[sep]
     names = [name.strip() for name in first]
     is_last_empty = bool(others) and not any(row[-1] for row in others)
     if others and {len(row) for row in others} == {len(names) + 1}:
@@ -119,13 +122,13 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
                 f"rows, such as {others[0][0]!r} to {others[0][-1]!r}: write a name for each "
                 f"column, or pass another sep=... than {sep!r}"
             )
-        names.append("")  # rows end with a separator, and the header does not
-    names = [  # as in pandas
+        names.append("")  # the rows have a trailing separator, but the header does not
+    names = [  # name the unnamed columns as pandas does
         name or ("" if is_last_empty and j + 1 == len(names) else f"Unnamed: {j}")
         for j, name in enumerate(names)
     ]
-    unique_names(names, file.url)  # refuses names that occur twice
-    ends = start + _find_ends(head[start:], sep)
+    unique_names(names, file.url)  # raises an error for duplicate names
+    ends = start + _locate_row_ends(head[start:], sep)
     return CsvPart(
         file,
         sep,
@@ -138,7 +141,7 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
 
 
 def _check_archive(file: File) -> None:
-    """Refuse an archive of several files, of which only the first would be read."""
+    """Reject a zip archive with several files, because only the first one would be read."""
     with file.open() as stream, ZipFile(stream) as archive:
         names = [name for name in archive.namelist() if not name.startswith("__MACOSX")]
     if len(names) != 1:
@@ -146,17 +149,18 @@ def _check_archive(file: File) -> None:
 
 
 def _plain_lines(text: str) -> bytes:
-    """Encode text in UTF-8, with usual line breaks for those of old Macs."""
+    """Encode text as UTF-8, converting classic Mac OS line endings to newlines."""
     return (text if "\n" in text else text.replace("\r", "\n")).encode()
 
 
 def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]]:
-    """Return the first rows, from the names of the columns on, and how many are before them.
+    """Return the number of preamble rows, and the first rows starting with the header.
 
-    A title, a blank line and other notes fill few cells. The names fill all, and are no numbers.
+    Preamble rows, such as a title or a blank line, fill only a few cells. The header fills every
+    cell and contains no numbers.
     """
     rows: list[list[str]] = []
-    with suppress(csv.Error):  # a field may be longer than the module takes
+    with suppress(csv.Error):  # a field may exceed the csv module's size limit
         rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
     if is_cut and 2 < len(rows) < _HEAD_ROWS:
         rows.pop()
@@ -172,15 +176,19 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
     return n_notes, [row for row in rows[n_notes:] if row]
 
 
-def _fitness(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
-    """Say how well a separator divides rows: into columns, in all rows alike, and how many."""
+def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
+    """Score a candidate separator; higher is better.
+
+    In order of priority, it should give several columns, rows of a consistent width, no preamble,
+    and as many columns as possible.
+    """
     n_names = len(rows[0]) if rows else 0
     widths = {len(row) for row in rows[1:]}
     return n_names > 1, widths in (set(), {n_names}, {n_names + 1}), not n_notes, n_names
 
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
-    """Divide a file into parts without reading it."""
+    """Split a file into parts by its size, without reading it."""
     n_bytes = whole.file.filesystem.size(whole.file.path) or 0
     if n_bytes <= PART_BYTES or not whole.is_seekable:
         return [whole]
@@ -191,44 +199,46 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 def scan_file(
     file: File, options: CsvOptions, columns: Collection[str]
 ) -> tuple[list[CsvPart], dict[str, TextSummary]]:
-    """Read a whole file: divide it into parts of whole rows, and summarise the text of columns."""
+    """Read a whole file, split it into parts at row boundaries, and summarize each column."""
     whole = read_head(file, options)
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
-    is_ascii, may_be_older = True, options.encoding is None and whole.encoding == "utf-8"
+    is_ascii, can_fall_back = True, options.encoding is None and whole.encoding == "utf-8"
     with file.open("infer") as stream:
         for part, content in _cut(whole, stream):
             part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
             try:
                 text = _as_utf8(content, part)
             except UnicodeDecodeError as error:
-                # Text that was UTF-8 so far cannot go on in another encoding, unless it is ASCII.
-                if not (may_be_older and is_ascii and content[: error.start].isascii()):
+                # Switch to the fallback encoding only if all earlier text was ASCII. Otherwise the
+                # file really is UTF-8, and is corrupt at this point.
+                if not (can_fall_back and is_ascii and content[: error.start].isascii()):
                     raise
-                part = replace(part, encoding=_OLDER_ENCODING)
+                part = replace(part, encoding=_FALLBACK_ENCODING)
                 text = _as_utf8(content, part)
             is_ascii = is_ascii and content.isascii()
             table = _parse(text, part, as_text)
             for name in summaries:
-                summaries[name] += summarise_text(hide_missing(table[name], options.missing))
+                summaries[name] += summarise_text(blank_missing(table[name], options.missing))
             parts.append(part)
     return parts, summaries
 
 
 def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
-    """Cut a file into parts of whole rows, at least one, and read them."""
+    """Split a file at row boundaries, and yield each part with its bytes (at least one part)."""
     if not whole.is_seekable:
         yield whole, _read_content(whole, stream)
         return
     start, size, n_bytes = whole.start, PART_BYTES, stream.seek(0, 2)
     while True:
-        # Read to the end of a line at once: a copy of so many bytes takes longer than parsing them.
-        end = min(_find_line(stream, start + size), n_bytes)
+        # Locate the end of the line first, so that one read suffices. Appending to a buffer this
+        # large would copy it, which takes longer than parsing it.
+        end = min(_next_line_start(stream, start + size), n_bytes)
         stream.seek(start)
         content = stream.read(end - start)
         if end < n_bytes:
-            ends = _find_ends(content, whole.sep)
+            ends = _locate_row_ends(content, whole.sep)
             content = content[: ends[-1] if len(ends) else 0]
         if content or end == n_bytes:
             yield replace(whole, start=start, end=start + len(content)), content
@@ -237,23 +247,26 @@ def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
         start, size = start + len(content), PART_BYTES if content else 2 * size
 
 
-def _find_line(stream: Any, offset: int) -> int:
-    """Find the first line that begins at an offset or behind it."""
+def _next_line_start(stream: Any, offset: int) -> int:
+    """Return the position of the first line that starts at or after ``offset``."""
     stream.seek(offset - 1)
     stream.readline()
     return int(stream.tell())
 
 
-def _find_ends(content: bytes, sep: str) -> NDArray[np.intp]:
-    """Find where rows end, from the first on. Line breaks in quotation marks end none."""
+def _locate_row_ends(content: bytes, sep: str) -> NDArray[np.intp]:
+    """Return the offset of the end of each row, ignoring line breaks inside quoted fields.
+
+    ``content`` must start at the beginning of a row.
+    """
     ends = np.flatnonzero(np.frombuffer(content, np.uint8) == ord("\n")) + 1
-    return np.asarray(ends[np.searchsorted(_find_quotes(content, sep), ends) % 2 == 0])
+    return np.asarray(ends[np.searchsorted(_locate_quotes(content, sep), ends) % 2 == 0])
 
 
-def _find_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
-    """Find the quotation marks that begin and end fields, in rows from the first on.
+def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
+    """Return the positions of the quotes that open and close fields.
 
-    Other marks are text, such as in 12" x 8".
+    ``content`` must start at the beginning of a row. Other quotes are literal, as in 12" x 8".
     """
     if b'"' not in content:
         return np.empty(0, np.intp)
@@ -267,20 +280,20 @@ def _find_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
 
     if may_begin(quotes[::2]).all():
         return quotes
-    found: list[int] = []
+    delimiting: list[int] = []
     for at, is_possible in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
-        is_inside = len(found) % 2
-        # The second mark of a pair begins nothing, unless the first one has ended a field.
-        is_pair = content[at - 1] == ord('"') and found[-1:] != [at - 1]
+        is_inside = len(delimiting) % 2
+        # The second of two adjacent quotes does not open a field, unless the first one closed one.
+        is_pair = content[at - 1] == ord('"') and delimiting[-1:] != [at - 1]
         if is_inside or (is_possible and not is_pair):
-            found.append(at)
-    return np.array(found, np.intp)
+            delimiting.append(at)
+    return np.array(delimiting, np.intp)
 
 
 def read_part(
     part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType], attrs: Mapping[Any, str]
 ) -> pd.DataFrame:
-    """Read some columns of a part, which may come from the names of its folders."""
+    """Read the given columns of a part, including any that come from Hive partition directories."""
     pa = arrow()
     in_file = {name: types[name] for name in columns if name in part.names}
     with part.file.open("infer") as stream:
@@ -290,16 +303,16 @@ def read_part(
         except pa.ArrowInvalid as error:
             if "conversion error" not in str(error):
                 raise
-            # Arrow does not read numbers such as "+5".
+            # Arrow cannot parse numbers such as "+5", so read them as strings and convert later.
             as_text = {name: replace(column, is_plain=False) for name, column in in_file.items()}
             table = _parse(text, part, as_text)
     for name in {*columns} - in_file.keys():
         table = table.append_column(name, pa.repeat(part.file.folders[name], table.num_rows))
-    found = {
+    converted = {
         name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
         for name in columns
     }
-    frame = pd.DataFrame(found, copy=False)
+    frame = pd.DataFrame(converted, copy=False)
     frame.attrs.update(attrs)
     return frame
 
@@ -308,16 +321,16 @@ def _read_content(part: CsvPart, stream: Any) -> bytes:
     """Read the bytes of a part, or of the whole file if it is not seekable."""
     if not part.is_seekable:
         return bytes(stream.read())
-    start = _find_line(stream, part.start)
-    n_bytes = -1 if part.end is None else _find_line(stream, part.end) - start
+    start = _next_line_start(stream, part.start)
+    n_bytes = -1 if part.end is None else _next_line_start(stream, part.end) - start
     stream.seek(start)
     return bytes(stream.read(n_bytes))
 
 
 def _as_utf8(content: bytes, part: CsvPart) -> bytes:
-    """Convert what `_read_content` returns to the text of a part in UTF-8.
+    """Convert the output of `_read_content` to the UTF-8 text of the part.
 
-    UnicodeDecodeError says that it has another encoding.
+    Raises UnicodeDecodeError if the content is not in the part's encoding.
     """
     if part.is_seekable:
         return content if content.isascii() else content.decode(part.encoding).encode()
@@ -325,7 +338,7 @@ def _as_utf8(content: bytes, part: CsvPart) -> bytes:
 
 
 def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
-    """Parse the columns that have ``types`` as an Arrow table, of text unless they are plain."""
+    """Parse the columns in ``types`` into an Arrow table, as strings unless they are plain."""
     pa, parser = arrow(), arrow("csv")
     arrow_types = {"b": pa.bool_(), "i": pa.int64(), "f": pa.float64(), "M": pa.timestamp("us")}
     as_types = {
@@ -333,8 +346,8 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
         for name, column in types.items()
     }
     if "" in part.names:
-        as_types[""] = pa.null()  # other values are an error
-    if text.count(b'"') % 2 and len(quotes := _find_quotes(text, part.sep)) % 2:
+        as_types[""] = pa.null()  # makes any value after the trailing separator an error
+    if text.count(b'"') % 2 and len(quotes := _locate_quotes(text, part.sep)) % 2:
         after = text[quotes[-1] :][:30].decode(errors="replace")
         raise IngestError(
             f"{part.file.url} has a quotation mark that nothing closes, in {after!r}: all rows "

@@ -1,7 +1,7 @@
-"""Finding files on any filesystem, and the types of the text in their columns.
+"""Lists input files on any filesystem, and infers the types of their text columns.
 
-A column gets a type only if every value in all files fits it or stands for a missing one. Otherwise
-it stays text, with its values as they are written.
+A column is given a type only if every value in all files either parses as that type or is a
+missing-value marker. Otherwise it stays text, with its values exactly as written.
 """
 
 from __future__ import annotations
@@ -23,11 +23,17 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._data.columns import parse_text
-from dask_dml._data.columns.parse_text import BOOLEANS, ISO, MISSING_MARKS, NumberForm, TextSummary
+from dask_dml._data.columns.parse_text import (
+    BOOLEANS,
+    ISO,
+    MISSING_MARKS,
+    NumberFormat,
+    TextSummary,
+)
 from dask_dml._data.dtypes import NEARLY_ALL
 from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import warn_of_data
-from dask_dml._data.zarr.locations import options_of, refusals_explained
+from dask_dml._data.zarr.locations import explain_access_errors, options_of
 from dask_dml.errors import IngestError
 
 Format = Literal["csv", "parquet", "svmlight"]
@@ -43,27 +49,28 @@ SUFFIXES: dict[str, Format] = {
     ".libsvm": "svmlight",
 }
 _PASS_FORMAT = "pass format='csv', format='parquet' or format='svmlight'"
-# Hive, Spark and pandas give this name to the folder of rows whose value is missing.
+# Hive, Spark and pandas use this directory name for rows whose partition value is missing.
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
-# Files of a folder that may hold rows, though their suffix is not one of `SUFFIXES`.
+# Files with these names may contain data even though their suffix is not in `SUFFIXES`, so
+# skipping them triggers a warning.
 _MAY_HOLD_ROWS = re.compile(
     r"(?!readme|licen[cs]e|notes?\b)"
     r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
     r"|.*\.(csv|tsv|parquet)\b.*)",
     re.IGNORECASE,
 )
-# Integers of so many digits are exact as floats, and as 64-bit integers.
+# Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
 _FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
-# Text is doubtful if this share of its values are numbers or times.
+# A text column triggers a warning if this fraction of its values are numbers or timestamps.
 _MOSTLY = 0.5
-# Such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
+# This matches ranges such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 
 
 def arrow(module: str = "") -> Any:
-    """Import pyarrow or one of its modules; IngestError says how to install it."""
+    """Import pyarrow or a submodule, or raise an `IngestError` with installation instructions."""
     try:
         return importlib.import_module(f"pyarrow.{module}".rstrip("."))
     except ImportError as error:
@@ -72,9 +79,10 @@ def arrow(module: str = "") -> Any:
 
 @dataclass(frozen=True)
 class File:
-    """A file on a filesystem of fsspec.
+    """A file on an fsspec filesystem.
 
-    ``folders`` has the columns from the names of its folders: ``year=2024`` gives the column year.
+    ``folders`` holds the columns of Hive-style partitioning: a parent directory named ``year=2024``
+    gives the column ``year``.
     """
 
     filesystem: Any
@@ -103,29 +111,29 @@ class File:
             ) from error
 
 
-def find_files(
+def list_files(
     source: Any, given: Format | None, storage_options: Mapping[str, Any] | None = None
 ) -> tuple[Format, list[File]]:
-    """Find the files of paths, globs, folders and URLs, and their common format."""
+    """Expand paths, globs, directories and URLs into files, and determine their common format."""
     if given is not None and given not in get_args(Format):
         raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
     patterns = list(source) if isinstance(source, list | tuple) else [source]
     files: list[File] = []
     for url in map(fspath, patterns):
         options = options_of(url, storage_options) or {}
-        with refusals_explained(url, options):
+        with explain_access_errors(url, options):
             files += _files_at(url, given, options)
     if not files:
         raise IngestError("source is an empty list of files")
     formats: dict[Format, str] = {}
     for file in files:
-        found = given or SUFFIXES.get(plain_suffix(file.path))
-        if found is None:
+        file_format = given or SUFFIXES.get(plain_suffix(file.path))
+        if file_format is None:
             raise IngestError(
-                f"{file.url}: its format cannot be told from its name: {_PASS_FORMAT}; give files "
-                "of other formats as a DataFrame, such as pandas.read_excel(...)"
+                f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
+                "files of other formats as a DataFrame, such as pandas.read_excel(...)"
             )
-        formats.setdefault(found, file.url)
+        formats.setdefault(file_format, file.url)
     if len(formats) > 1:
         (one, url), (other, other_url), *_ = formats.items()
         raise IngestError(f"{url} is {one} and {other_url} is {other}: ingest one format")
@@ -133,7 +141,7 @@ def find_files(
 
 
 def plain_suffix(path: str) -> str:
-    """Return the suffix of a file in lower case, without that of a compression behind it."""
+    """Return a file's lower-case suffix, ignoring compression suffixes such as ``.gz``."""
     name = PurePosixPath(path.lower())
     while name.suffix in COMPRESSIONS:
         name = name.with_suffix("")
@@ -141,17 +149,17 @@ def plain_suffix(path: str) -> str:
 
 
 def describe_files(files: Sequence[File]) -> str:
-    """Name files in a message."""
+    """Describe a list of files briefly, for use in a message."""
     return files[0].url if len(files) == 1 else f"{files[0].url} and {len(files) - 1} more files"
 
 
 def shorten_list(names: Sequence[str]) -> str:
-    """List names in a message, of many the first 30."""
+    """Join names for use in a message, truncating the list after 30."""
     return ", ".join(names[:30]) + (f" and {len(names) - 30} more" if len(names) > 30 else "")
 
 
 def unique_names(names: Sequence[str], label: str) -> list[str]:
-    """Return the names of the columns of a table, and refuse two that are the same."""
+    """Return the column names as a list, or raise an `IngestError` if there are duplicates."""
     twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
         raise IngestError(f"{label} has more than one column named {', '.join(twice)}")
@@ -164,7 +172,7 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
     except (ImportError, ValueError) as error:
         raise IngestError(f"{url} cannot be reached: {error}") from error
     prefix = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
-    # Only the names of folders below this root give columns.
+    # Only directories below this root are treated as Hive partitions.
     root = PurePosixPath(path)
     if any(c in path for c in "*?["):
         paths = sorted(p for p in filesystem.glob(path) if filesystem.isfile(p))
@@ -174,7 +182,7 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
     else:
         paths = []
         with suppress(FileNotFoundError):
-            filesystem.info(path)  # unlike `exists`, raises PermissionError if access is refused
+            filesystem.info(path)  # unlike `exists`, raises PermissionError if access is denied
             paths = [path]
         root = root.parent
     if not paths:
@@ -183,9 +191,9 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
 
 
 def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
-    """Select the files of a folder that are read, and warn of others that may hold rows."""
+    """Select which files in a directory to read, and warn of skipped ones that may hold data."""
     names = {path: PurePosixPath(path).name for path in paths}
-    # Spark, Hadoop and macOS put files of their own with such names beside the data.
+    # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
     visible = [path for path in paths if not names[path].startswith((".", "_"))]
     known = (*SUFFIXES, *COMPRESSIONS)
     selected = [path for path in visible if given or path.lower().endswith(known)]
@@ -208,9 +216,9 @@ def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list
 
 
 def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
-    """Return the columns from the names of a file's folders below a root."""
+    """Return the Hive partition columns and their values from a file's path below ``root``."""
     folders = PurePosixPath(path).parent
-    # Some filesystems return paths without the first slash.
+    # Some filesystems return paths without the leading slash.
     below = folders.parts[len(root.parts) - (root.is_absolute() and not folders.is_absolute()) :]
     pairs = (folder.split("=", 1) for folder in below if "=" in folder)
     return {unquote(name): "" if value == _NO_VALUE else unquote(value) for name, value in pairs}
@@ -218,12 +226,12 @@ def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class CsvOptions:
-    """The form of CSV files as far as the caller gives it; None is found out.
+    """Options for parsing CSV files. Options that are None are detected automatically.
 
-    ``levels`` are columns of categories and labels, which are no dates and never in doubt. Columns
-    ``as_text`` are not read for their types. ``known_decimals`` are the decimal marks seen in
-    training, which decide for ambiguous columns. With ``warns``, columns that are nearly numbers
-    are named.
+    ``categorical`` lists columns of categories or labels, which are never parsed as dates and never
+    trigger a warning. ``as_text`` lists columns that skip type inference. ``known_decimals`` holds
+    the decimal marks seen in training, which resolve ambiguous columns. If ``warns`` is True, a
+    warning lists the columns that are mostly, but not entirely, numeric.
     """
 
     sep: str | None = None
@@ -231,14 +239,14 @@ class CsvOptions:
     thousands: str | None = None
     encoding: str | None = None
     na_values: Sequence[str] = ()
-    levels: Collection[str] = field(default=(), compare=False)
+    categorical: Collection[str] = field(default=(), compare=False)
     as_text: Collection[str] = field(default=(), compare=False)
     known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
 
     def __post_init__(self) -> None:
         if isinstance(self.na_values, str | Mapping):
-            raise IngestError(f"na_values must be a list of texts, found {self.na_values!r}")
+            raise IngestError(f"na_values must be a list of strings, found {self.na_values!r}")
         if self.sep is not None and len(self.sep) != 1:
             raise IngestError(f"sep must be one character, found {self.sep!r}")
         for name, marks in {"decimal": ".,", "thousands": ",. '"}.items():
@@ -256,39 +264,40 @@ class CsvOptions:
 
     @property
     def missing(self) -> frozenset[str]:
-        """Texts that stand for missing values in all columns."""
+        """The strings that mark a missing value in any column."""
         numbers = (float(value) for value in self.na_values if not isinstance(value, str))
         return frozenset(("", *map(str, self.na_values), *map(str, numbers)))
 
     @property
     def decimals(self) -> str:
-        """The decimal marks that numbers may have."""
+        """The candidate decimal marks, given the ``decimal`` and ``thousands`` options."""
         return self.decimal or {",": ".", ".": ","}.get(self.thousands or "", ".,")
 
 
 @dataclass(frozen=True)
 class ColumnType:
-    """The type of a column in pandas, and how its text is read.
+    """The pandas dtype of a column, and how to parse its text.
 
-    ``marks`` stand for missing values. Arrow reads ``is_plain`` columns itself, which is faster.
-    ``notation`` is what a model should remember of the text.
+    ``marks`` are the strings that mark missing values. If ``is_plain`` is True, Arrow can parse the
+    column directly, which is faster. ``notation`` is the formatting that a fitted model should
+    remember.
     """
 
     dtype: Any
     marks: frozenset[str] = MISSING_MARKS
-    number: NumberForm = field(default_factory=NumberForm)
+    number: NumberFormat = field(default_factory=NumberFormat)
     time: str = ISO
     is_plain: bool = False
     notation: Notation = field(default_factory=Notation)
 
     @property
     def kind(self) -> str:
-        """The kind of NumPy's type: "b", "i", "u", "f" or "M", and "O" for text."""
+        """The NumPy dtype kind: "b", "i", "u", "f" or "M", or "O" for text."""
         kind = getattr(pd.api.types.pandas_dtype(self.dtype), "kind", "O")
         return kind if kind in "biufM" else "O"
 
 
-# Text as it is written, with the white space around it. Only an empty cell is missing.
+# This type keeps text exactly as written, including whitespace. Only empty cells count as missing.
 VERBATIM = ColumnType("str", frozenset())
 
 
@@ -300,15 +309,17 @@ def keep_verbatim(chosen: ColumnType) -> ColumnType:
 def choose_types(
     columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
 ) -> tuple[dict[str, ColumnType], dict[str, str]]:
-    """Choose the types of columns, and say why doubtful ones stay text.
+    """Infer the type of each column, and explain why any doubtful columns stay text.
 
-    Decimal commas are unusual if ``are_commas_separators`` of the columns. The second dict has the
-    reason and the remedy for each column that looks like numbers or times.
+    ``are_commas_separators`` is True if the files are comma-separated, which makes decimal commas
+    unlikely. The second dict maps each text column that looks like numbers or timestamps to an
+    explanation and a suggested fix.
     """
-    missing, levels = options.missing, options.levels
+    missing, categorical = options.missing, options.categorical
     marks, decimals = MISSING_MARKS | missing, options.decimals
     forms = {
-        name: parse_text.find_number_form(each, decimals=decimals) for name, each in columns.items()
+        name: parse_text.infer_number_format(each, decimals=decimals)
+        for name, each in columns.items()
     }
     for name, form in forms.items():
         if form and not form.decimal:
@@ -318,23 +329,23 @@ def choose_types(
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
-        found = _choose_type(summary, forms[name], marks, is_english)
-        if isinstance(found, ColumnType) and not (name in levels and found.kind == "M"):
+        chosen = _choose_type(summary, forms[name], marks, is_english)
+        if isinstance(chosen, ColumnType) and not (name in categorical and chosen.kind == "M"):
             # In a file with decimal commas, larger integers will use points as thousands marks.
             usual = "," if has_commas and not are_commas_separators else ""
-            notation = _describe_notation(summary, found, forms[name], usual)
-            types[name] = replace(found, notation=notation)
+            notation = _describe_notation(summary, chosen, forms[name], usual)
+            types[name] = replace(chosen, notation=notation)
             continue
         types[name] = ColumnType("str", missing)
-        if isinstance(found, str) and found and name not in levels:
-            doubts[name] = found
+        if isinstance(chosen, str) and chosen and name not in categorical:
+            doubts[name] = chosen
     return types, doubts
 
 
 def _describe_notation(
-    summary: TextSummary, chosen: ColumnType, form: NumberForm | None, usual_decimal: str
+    summary: TextSummary, chosen: ColumnType, form: NumberFormat | None, usual_decimal: str
 ) -> Notation:
-    """Describe the text of a column, unless it is that of plain numbers or local ISO times."""
+    """Return a column's notation, which is the default for plain numbers and naive ISO times."""
     known = summary.known
     if chosen.kind == "M":
         return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, known)))
@@ -350,9 +361,9 @@ def _describe_notation(
 
 
 def _choose_type(
-    summary: TextSummary, form: NumberForm | None, marks: frozenset[str], is_english: bool
+    summary: TextSummary, form: NumberFormat | None, marks: frozenset[str], is_english: bool
 ) -> ColumnType | str:
-    """Choose the type of a column, or say why it is text, if that is doubtful."""
+    """Infer the type of a column. For text, return an explanation if it is doubtful, else ""."""
     known = summary.known
     has_missing = known.total() < summary.patterns.total()
     if not known and not summary.n_uncounted:
@@ -360,7 +371,7 @@ def _choose_type(
     if all(pattern in BOOLEANS for pattern in known):
         return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
     if form is None or form.unit:
-        time = parse_text.find_time_form(summary)
+        time = parse_text.infer_time_format(summary)
         if time is None:
             return _explain_text(summary)
         if time:
@@ -376,24 +387,24 @@ def _choose_type(
             f"the comma in {summary.examples[commas[0]]!r} may be a decimal comma or separate "
             "thousands: pass decimal=',' or thousands=','"
         )
-    form = NumberForm(form.decimal or ".")
+    form = NumberFormat(form.decimal or ".")
     is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, known))
     if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in known):
         return ColumnType("float64", marks, form, is_plain=is_plain)
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in known)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
-    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)  # such as 07
+    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)  # as in "07"
     dtype = "float64" if n_digits <= _FLOAT_DIGITS else "Int64"
     return ColumnType(dtype if has_missing else "int64", marks, form, is_plain=is_plain)
 
 
 def _explain_text(summary: TextSummary) -> str:
-    """Say which values keep a column from being numbers or times, if most of them are."""
+    """If a text column is mostly numbers or dates, describe the values that cannot be parsed."""
     examples = [summary.examples[pattern] for pattern in summary.known]
     column = arrow().array(examples, arrow().string())
-    number = parse_text.find_number_form(summary, _MOSTLY)
-    if parse_text.find_time_form(summary, _MOSTLY) is not None:
+    number = parse_text.infer_number_format(summary, _MOSTLY)
+    if parse_text.infer_time_format(summary, _MOSTLY) is not None:
         form, n_read = summary.times.most_common(1)[0]
         kind, is_read = "dates", ~np.isnat(parse_text.read_times(column, form))
         is_other_form = [parse_text.read_time(text, ISO) is not None for text in examples]
@@ -402,20 +413,20 @@ def _explain_text(summary: TextSummary) -> str:
             "February, or have another form than most"
         )
     elif number is not None and not number.unit:
-        number = NumberForm(number.decimal or ".")
+        number = NumberFormat(number.decimal or ".")
         kind, is_read = (
             "numbers",
             ~np.isnan(parse_text.read_numbers(column, number, is_strict=True)),
         )
         is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
-        unclear = ""  # the caller gave another decimal mark
+        unclear = ""  # the caller specified a different decimal mark
     else:
         return ""
     odd = np.flatnonzero(~is_read).tolist()
     if len(odd) in (0, len(examples)):
         return unclear
     if all(re.fullmatch(r"0\d+", examples[at]) for at in odd):
-        return ""  # codes such as 01067 are no numbers
+        return ""  # codes such as 01067 are meant to be text
     usual = min((examples[at] for at in np.flatnonzero(is_read)), key=str.isdigit)
     first = examples[odd[0]]
     if is_other_form[odd[0]]:
@@ -427,13 +438,13 @@ def _explain_text(summary: TextSummary) -> str:
             return ""
         remedy = "write them as numbers"
     return (
-        f"{n_odd:,} of {summary.n_known:,} values are no {kind} like {usual!r}, such as {first!r}: "
-        f"{remedy}"
+        f"{n_odd:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
+        f"such as {first!r}: {remedy}"
     )
 
 
-def hide_missing(text: Any, missing: frozenset[str]) -> Any:
-    """Replace texts that stand for missing values, such as -1, by an empty one."""
+def blank_missing(text: Any, missing: frozenset[str]) -> Any:
+    """Replace the strings that mark missing values, such as "-1", with empty strings."""
     if missing == {""}:
         return text
     compute = arrow("compute")
@@ -442,7 +453,7 @@ def hide_missing(text: Any, missing: frozenset[str]) -> Any:
 
 
 def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any]:
-    """Convert an Arrow column to its type in pandas; ``label`` names it in errors."""
+    """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
     pa, compute = arrow(), arrow("compute")
     dtype = pd.api.types.pandas_dtype(wanted.dtype)
     if wanted == VERBATIM:
@@ -463,7 +474,7 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
                 parse_text.read_numbers(text, wanted.number, is_strict=True), from_pandas=True
             )
             if wanted.kind in "iu":
-                with suppress(pa.ArrowInvalid):  # floats hold 15 digits
+                with suppress(pa.ArrowInvalid):  # cast directly, since floats keep only 15 digits
                     column = text.cast(pa.int64())
         odd = text.filter(compute.and_(text.is_valid(), column.is_null()))
         if len(odd):
@@ -483,6 +494,6 @@ def convert_column(column: Any, wanted: ColumnType, label: str) -> pd.Series[Any
             raise IngestError(
                 f"{label} cannot be {dtype}: {error}. Give it another type in dtype=..."
             ) from error
-    # Integers with gaps would become floats on the way, which hold 15 digits.
+    # `to_pandas` would convert integers with nulls to floats, which keep only 15 digits.
     convert = getattr(dtype, "__from_arrow__", None)
     return column.to_pandas().astype(dtype) if convert is None else pd.Series(convert(column))

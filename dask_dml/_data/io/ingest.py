@@ -1,7 +1,7 @@
-"""Files and frames to a `Dataset`, in two passes over their partitions.
+"""Converts files and DataFrames to a `Dataset`, in two passes over their partitions.
 
-The first pass counts rows, missing values and categories, so that mistakes are found before
-anything is written. The second turns columns into numbers and writes them.
+The first pass counts rows, missing values and categories, so that errors are detected before
+anything is written. The second pass encodes the columns as numbers and writes them.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from dask.delayed import delayed
 
 from dask_dml._data.chunking import Layout
 from dask_dml._data.columns.encoders import (
+    CategoryEncoder,
     Encoder,
-    LevelEncoder,
     NumberEncoder,
     TableEncoder,
 )
-from dask_dml._data.columns.parse_text import NumberForm, read_numbers
+from dask_dml._data.columns.parse_text import NumberFormat, read_numbers
 from dask_dml._data.columns.schema import encode_table
 from dask_dml._data.columns.summaries import (
     ColumnSummary,
@@ -36,15 +36,15 @@ from dask_dml._data.columns.summaries import (
     drop_incomplete,
     summarise_table,
 )
-from dask_dml._data.dask_collections import find_chunk_sizes, is_dask_frame, lazy_arrays
+from dask_dml._data.dask_collections import is_dask_frame, lazy_arrays, with_known_chunks
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.dtypes import (
     NUMERIC,
     as_pandas,
     as_text,
+    cast_categories,
+    category_name,
     is_sparse,
-    level_name,
-    type_levels,
 )
 from dask_dml._data.io.file_schema import (
     CsvOptions,
@@ -52,13 +52,13 @@ from dask_dml._data.io.file_schema import (
     Format,
     arrow,
     describe_files,
-    find_files,
+    list_files,
     shorten_list,
     unique_names,
 )
 from dask_dml._data.io.read_frame import open_tables
 from dask_dml._data.io.write_dataset import MAX_LABELS, InputRows, Target, write_dataset, write_rows
-from dask_dml._data.zarr.locations import check_options, find_place, options_of
+from dask_dml._data.zarr.locations import check_options, options_of, resolve_location
 from dask_dml._data.zarr.store import check_free
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 
@@ -66,10 +66,10 @@ logger = logging.getLogger(__name__)
 
 Missing = Literal["error", "drop", "keep"]
 
-_LEVEL_TYPES = {"bool": np.dtype(bool), "integer": np.dtype(np.int64), "text": np.dtype(object)}
-# Names that pandas and Dask give to an index without one, when they write it or read it again.
+_CATEGORY_DTYPES = {"bool": np.dtype(bool), "integer": np.dtype(np.int64), "text": np.dtype(object)}
+# pandas and Dask give these names to an unnamed index when they write it or read it back.
 _NO_NAME = re.compile(r"|Unnamed: \d+(_level_\d+)?|__index_level_\d+__|__null_dask_index__")
-# Rows of a frame in this process that are converted at a time.
+# An in-memory DataFrame is converted in batches of this many rows.
 _PART_ROWS = 65_536
 
 
@@ -96,46 +96,46 @@ def ingest(
     overwrite: bool = False,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Dataset:
-    """Write files or a DataFrame to a dataset, with rows in the order of the source.
+    """Convert files or a DataFrame to a dataset, preserving the order of the rows.
 
     Parameters
     ----------
     source : str, Path, list of them, or a pandas, dask or polars DataFrame
-        CSV, Parquet or svmlight files, as paths, globs, folders or fsspec URLs. Files of a glob or
-        folder are sorted by name; a list keeps its order. Compressed CSV is recognised by its
-        suffix. A folder named ``year=2024`` adds a column ``year``. An index written by pandas or
-        Dask and columns without a name are not used as features, but other arguments may name
-        them.
+        CSV, Parquet or svmlight files, as paths, globs, directories or fsspec URLs. The files of a
+        glob or directory are sorted by name; a list keeps its order. Compressed CSV is recognised
+        by its suffix. A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed
+        columns and an index written by pandas or Dask are not used as features, but other
+        arguments can refer to them.
     store : str, Path or zarr store
-        Place of the new dataset; see `write_dataset`.
+        Location of the new dataset; see `write_dataset`.
     target : str, optional
-        Column to predict. Leave it out for svmlight files, which mark it themselves, and where
-        another owner of the same rows has it; the latter needs `ids`.
+        The column to predict. Omit it for svmlight files, whose format defines the target. Also
+        omit it if another party holds the target for these rows, in which case `ids` is required.
     drop : sequence of str
-        Columns to leave out.
+        Columns to exclude.
     one_hot : sequence of str
-        Columns to replace by one indicator column for each of their values, in sorted order and
-        with names like ``carrier=AA``.
+        Columns to one-hot encode. The new columns are sorted by category and have names like
+        ``carrier=AA``.
     categorical : sequence of str, or dict of str to sequence
-        Columns with many categories. They are encoded as with `one_hot`, but the store keeps one
-        code per row instead of the indicators, which come after all other features. A dict also
-        gives the categories: pass ``train.categories`` for the rows of a test set. With
-        ``missing="keep"``, a row without a value has 0 in all indicators.
+        High-cardinality columns. They are encoded as with `one_hot`, but are stored compactly as
+        one integer code per row, and their one-hot features come after all other features. A dict
+        also specifies the categories: pass ``train.categories`` when ingesting a test set. With
+        ``missing="keep"``, a missing value is encoded as all zeros.
     ids, sample_weight : str, optional
-        Columns with the names and the weights of the rows.
+        The columns that hold the row identifiers and the sample weights.
     missing : {"error", "drop", "keep"}
-        Refuse missing values (null or NaN), drop their rows, or store them as NaN. Missing
-        targets, ids and weights cannot be kept.
+        Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
+        stored as NaN. Missing targets, ids and weights cannot be kept.
     dtype : {"float32", "float64"}, optional
-        Type of the features; by default float32 if all numeric columns are, else float64.
+        The dtype of the features. Defaults to float32 if all numeric columns are, else float64.
     format : {"csv", "parquet", "svmlight"}, optional
-        Format of the files; by default their suffix decides.
+        The file format. By default it is inferred from the suffix.
     sep, decimal, thousands, encoding, na_values
-        How CSV files are read; see `read_frame`.
+        CSV parsing options; see `read_frame`.
     layout, chunks, overwrite
         See `write_dataset`.
     storage_options : dict, optional
-        Options for the filesystems of all URLs in ``source`` and ``store``, such as
+        Filesystem options for all URLs in ``source`` and ``store``, such as
         ``{"key": ..., "secret": ...}``, as in pandas and Dask.
 
     Returns
@@ -145,18 +145,29 @@ def ingest(
     Raises
     ------
     IngestError
-        If files are missing, cut off, malformed or have different columns; if a column is unknown
-        or not numeric, or values are missing. The message names the file or the columns.
+        If files are missing, truncated, malformed or have different columns, if a column is unknown
+        or not numeric, or if values are missing. The message names the file or the columns.
     StoreExistsError
-        If something is at ``store`` and ``overwrite`` is False.
+        If ``store`` already exists and ``overwrite`` is False.
     StoreError
-        If files or store refuse access, or the store does not answer in time.
+        If access to the files or the store is denied, or the store times out.
 
     Notes
     -----
-    Files and frames of this process are streamed, with one row of blocks in memory at a time. The
-    partitions of a dask DataFrame are computed twice, and written where Dask computes them.
-    svmlight files are loaded as one sparse matrix.
+    Files and in-memory DataFrames are streamed, with one row of blocks in memory at a time. The
+    partitions of a Dask DataFrame are computed twice, and are written by the workers that compute
+    them. svmlight files are loaded as one sparse matrix.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> import dask_dml as dml
+    >>> frame = pd.DataFrame({"km": [300.0, 900.0], "carrier": ["UA", "AA"], "late": [0, 1]})
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     dataset = dml.ingest(frame, f"{directory}/flights.zarr", "late", one_hot=["carrier"])
+    ...     list(dataset.feature_names), dataset.X.compute().tolist()
+    (['km', 'carrier=AA', 'carrier=UA'], [[300.0, 0.0, 1.0], [900.0, 1.0, 0.0]])
     """
     if missing not in get_args(Missing):
         raise IngestError(f"missing must be 'error', 'drop' or 'keep', found {missing!r}")
@@ -164,8 +175,8 @@ def ingest(
     listed = list(source) if isinstance(source, list | tuple) else [source]
     check_options(storage_options, [*(listed if are_files else []), store], "source or store")
     for_store = options_of(store, storage_options)
-    check_free(find_place(store, for_store), overwrite, "dataset")
-    place = {
+    check_free(resolve_location(store, for_store), overwrite, "dataset")
+    write_options = {
         "layout": layout,
         "chunks": chunks,
         "overwrite": overwrite,
@@ -180,17 +191,19 @@ def ingest(
         "sample_weight": sample_weight,
     }
     if are_files:
-        found, files = find_files(source, format, storage_options)
-        if found == "svmlight":
-            return _ingest_svmlight(files, store, columns, dtype, place)
-        levels = [name for name in (target, ids, *one_hot, *categorical) if name]
-        options = CsvOptions(sep, decimal, thousands, encoding, na_values, levels, drop)
-        frame = open_tables(found, files, options).frame
+        file_format, files = list_files(source, format, storage_options)
+        if file_format == "svmlight":
+            return _ingest_svmlight(files, store, columns, dtype, write_options)
+        categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
+        options = CsvOptions(
+            sep, decimal, thousands, encoding, na_values, categorical_columns, drop
+        )
+        frame = open_tables(file_format, files, options).frame
         label = describe_files(files)
     elif format is not None:
         raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")
     else:
-        # A LazyFrame of polars cannot be converted.
+        # A polars LazyFrame cannot be converted, so it is left as is and rejected below.
         frame = source if hasattr(source, "collect") else as_pandas(source)
         label = "the DataFrame"
         if not (is_dask_frame(frame) or isinstance(frame, pd.DataFrame)):
@@ -199,13 +212,17 @@ def ingest(
                 f"DataFrame, found {type(source).__name__}; collect() a LazyFrame, and write "
                 "arrays with dask_dml.write_dataset"
             )
-    return _ingest_frame(frame, store, columns, missing, dtype, label, place)
+    return _ingest_frame(frame, store, columns, missing, dtype, label, write_options)
 
 
 def _ingest_svmlight(
-    files: list[File], store: Any, columns: dict[str, Any], dtype: str | None, place: dict[str, Any]
+    files: list[File],
+    store: Any,
+    columns: dict[str, Any],
+    dtype: str | None,
+    write_options: dict[str, Any],
 ) -> Dataset:
-    """Load svmlight files as one sparse matrix and its target, and write them."""
+    """Load svmlight files as one sparse matrix and a target, and write them."""
     from sklearn.datasets import load_svmlight_file, load_svmlight_files
 
     given = [name for name, value in columns.items() if value]
@@ -215,12 +232,12 @@ def _ingest_svmlight(
     for file in files:
         with file.open("infer") as stream:
             contents.append(stream.read())
-            load_svmlight_file(BytesIO(contents[-1]))  # read alone, so that an error names the file
+            load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
     parts = load_svmlight_files([*map(BytesIO, contents)], dtype=np.dtype(dtype or "float64"))
     X, y = scipy.sparse.vstack(parts[0::2], format="csr"), np.concatenate(parts[1::2])
     if 0 in X.shape:
         raise IngestError(f"{describe_files(files)} has no rows")
-    return write_dataset(store, X, y, **place)
+    return write_dataset(store, X, y, **write_options)
 
 
 def _ingest_frame(
@@ -230,23 +247,25 @@ def _ingest_frame(
     missing: Missing,
     dtype: str | None,
     label: str,
-    place: dict[str, Any],
+    write_options: dict[str, Any],
 ) -> Dataset:
-    """Summarise, encode and write a frame; where Dask computes its partitions, if it is lazy."""
-    arrow()  # or an error that says how to install it
-    if columns["categorical"] and place["layout"] != "horizontal":
+    """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
+    arrow()  # fail early, with installation instructions, if pyarrow is missing
+    if columns["categorical"] and write_options["layout"] != "horizontal":
         raise IncompatibleError(
-            f"categorical=[...] keeps rows whole, and layout={place['layout']!r} cuts them: use "
-            "layout='horizontal', or one_hot=[...]"
+            f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "
+            "cuts them: use layout='horizontal', or one_hot=[...]"
         )
     frame, names, index = _split_columns(frame, label)
     roles = _assign_roles(names, index, columns)
-    beside = {"y" if key == "target" else key: name for key, name in roles.beside.items()}
+    non_features = {
+        "y" if key == "target" else key: name for key, name in roles.non_features.items()
+    }
     frame = frame.rename(columns={name: str(name) for name in frame.columns})
-    frame = frame[[*roles.features, *beside.values()]]
+    frame = frame[[*roles.features, *non_features.values()]]
     is_local = not is_dask_frame(frame)
     table = _in_parts(frame) if is_local else frame
-    target = roles.beside.get("target")
+    target = roles.non_features.get("target")
     summary = summarise_table(table, [*filter(None, (*roles.encoded, target))], is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
@@ -254,62 +273,64 @@ def _ingest_frame(
     if not roles.encoded and is_sparse(frame[roles.features].dtypes):
         frame = frame.dropna() if missing == "drop" else frame
         features = frame[roles.features].astype(pd.SparseDtype(encoder.dtype, 0))
-        given: dict[str, Any] = {"y": None} | {key: frame[name] for key, name in beside.items()}
-        return write_dataset(store, features, **given, **place)
+        given: dict[str, Any] = {"y": None} | {
+            key: frame[name] for key, name in non_features.items()
+        }
+        return write_dataset(store, features, **given, **write_options)
     lengths = summary.partitions
     if missing == "drop":
         table = table.map_partitions(drop_incomplete, meta=table._meta)
         lengths = summary.complete
-    for name in filter(None, (target, beside.get("ids"))):
+    for name in filter(None, (target, non_features.get("ids"))):
         if summary.columns[name].type == "text" and summary.columns[name].numbers.n_finite:
-            # Some partitions have numbers instead of text.
-            table[name] = table[name].map(level_name, meta=(name, object))
+            # Some partitions hold numbers rather than strings, so convert all values to strings.
+            table[name] = table[name].map(category_name, meta=(name, object))
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
-    at = find_place(store, place.pop("storage_options"))
+    location = resolve_location(store, write_options.pop("storage_options"))
     try:
         X = encode_table(encoder, table, None, lengths)
-        arrays = lazy_arrays(X=X, **{key: table[name] for key, name in beside.items()})
-        arrays = dict(zip(arrays, find_chunk_sizes(*arrays.values()), strict=True))
+        arrays = lazy_arrays(X=X, **{key: table[name] for key, name in non_features.items()})
+        arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
         rows = InputRows(arrays.pop("X"), [*X.columns], arrays, target, is_local, categories)
-        return write_rows(rows, stored_target, at, **place)
+        return write_rows(rows, stored_target, location, **write_options)
     except DataError as error:
         raise IngestError(f"{label}: {error}") from error
 
 
 def _in_parts(frame: pd.DataFrame) -> Any:
-    """Return a frame of this process as a dask DataFrame, without a copy."""
+    """Wrap an in-memory DataFrame as a Dask DataFrame, without copying it."""
     import dask.dataframe as dd
 
     starts = range(0, max(len(frame), 1), _PART_ROWS)
     parts = [delayed(frame.iloc[at : at + _PART_ROWS], pure=False) for at in starts]
-    with dask.config.set({"dataframe.convert-string": False}):  # it would hide mixed types
+    with dask.config.set({"dataframe.convert-string": False}):  # conversion would hide mixed types
         return dd.from_delayed(parts, meta=frame.iloc[:0], verify_meta=False)
 
 
 @dataclass(frozen=True)
 class ColumnRoles:
-    """The use of each column.
+    """The role of each column in the dataset.
 
-    ``categorical`` has None where the categories are to be found, and ``beside`` has the columns
-    that are no features, by the arguments of `ingest`: target, ids and sample_weight.
+    ``categorical`` maps a column to its categories, or to None if they must be inferred.
+    ``non_features`` maps the `ingest` arguments target, ids and sample_weight to their columns.
     """
 
     features: list[str]
     one_hot: frozenset[str]
     categorical: Mapping[str, Sequence[Any] | None]
-    beside: Mapping[str, str]
+    non_features: Mapping[str, str]
 
     @property
     def encoded(self) -> frozenset[str]:
-        """Features that are replaced by indicators of their categories."""
+        """The features that are one-hot encoded."""
         return self.one_hot | frozenset(self.categorical)
 
 
 def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
-    """Turn the named levels of a frame's index into columns, as in files, and return the frame.
+    """Turn a DataFrame's named index levels into columns, as they would appear in a file.
 
-    Also returned are the names of its columns, and of those that are no features unless they are
-    asked for: the levels of the index, and columns without a name.
+    Returns the DataFrame, the names of its regular columns, and the names of the columns that are
+    used only on request: the index levels and the unnamed columns.
     """
     index = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
     if "None" in index or {*map(str, frame.columns)}.intersection(index):
@@ -323,7 +344,7 @@ def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
 
 
 def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]) -> ColumnRoles:
-    """Give columns their roles, as the arguments of `ingest` say; refuse contradictions."""
+    """Assign a role to each column from the arguments of `ingest`, and reject contradictions."""
     one_hot, categorical = given["one_hot"], given["categorical"]
     lists = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
     for argument, value in lists.items():
@@ -332,11 +353,14 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
     if given["target"] is None and given["ids"] is None:
         raise IngestError(
             f"target is needed: the column to predict, one of {shorten_list(columns)}; or, where "
-            "another owner has it, ids, by which the stores are joined"
+            "another party has it, ids, by which the stores are joined"
         )
     others = {name: given[name] for name in ("target", "ids", "sample_weight")}
-    beside = {argument: name for argument, name in others.items() if name is not None}
-    used = [*beside.items(), *((argument, name) for argument in lists for name in lists[argument])]
+    non_features = {argument: name for argument, name in others.items() if name is not None}
+    used = [
+        *non_features.items(),
+        *((argument, name) for argument in lists for name in lists[argument]),
+    ]
     names = [name for _, name in used]
     for argument, name in used:
         if name not in columns and name not in index:
@@ -350,25 +374,29 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             twice = " and ".join(sorted({a for a, other in used if other == name}))
             raise IngestError(f"column {name!r} is given more than once, in {twice}")
     encoded_index = [name for name in index if name in (*one_hot, *categorical)]
-    no_features = {*beside.values(), *given["drop"]}
-    features = [name for name in (*columns, *encoded_index) if name not in no_features]
+    excluded = {*non_features.values(), *given["drop"]}
+    features = [name for name in (*columns, *encoded_index) if name not in excluded]
     if not features:
         raise IngestError("no feature is left: all columns are target, ids, weights or dropped")
     known = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
-    return ColumnRoles(features, frozenset(one_hot), known, beside)
+    return ColumnRoles(features, frozenset(one_hot), known, non_features)
 
 
 def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label: str) -> None:
-    """Refuse columns whose values are of a type that does not fit their role."""
+    """Raise an `IngestError` if the type of a column does not suit its role."""
     types = {name: column.type for name, column in columns.items()}
-    for name, found in types.items():
-        if found == "mixed":
+    for name, kind in types.items():
+        if kind == "mixed":
             raise IngestError(f"column {name!r} mixes types: make them one, such as text")
     plain = [name for name in roles.features if name not in roles.encoded]
-    if odd := [name for name in plain if types[name] not in (*NUMERIC, "")]:
-        texts = {name: _find_odd_text(columns[name]) for name in odd if types[name] == "text"}
+    if non_numeric := [name for name in plain if types[name] not in (*NUMERIC, "")]:
+        texts = {
+            name: _first_non_numeric(columns[name]) for name in non_numeric if types[name] == "text"
+        }
         examples = {name: f", such as {reprlib.repr(text)}" for name, text in texts.items()}
-        described = ", ".join(f"{name} ({types[name]}{examples.get(name, '')})" for name in odd)
+        described = ", ".join(
+            f"{name} ({types[name]}{examples.get(name, '')})" for name in non_numeric
+        )
         advice = []
         if any(re.fullmatch(r"[-+]?\d+,\d+", text) for text in texts.values()):
             advice.append("read numbers with a decimal comma from CSV files with decimal=','")
@@ -376,18 +404,18 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
             advice.append(
                 f"encode text with one_hot={names}, or categorical={names} for many values"
             )
-        if others := [name for name in odd if name not in texts]:
+        if others := [name for name in non_numeric if name not in texts]:
             advice.append(f"make numbers of {others} in the source, such as the month of a date")
         raise IngestError(
             f"columns of {label} are not numeric: {described}. You can {'; '.join(advice)}; "
-            f"or leave them out with drop={odd}"
+            f"or leave them out with drop={non_numeric}"
         )
     allowed = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
     labels = (
         *(("one_hot", name) for name in roles.one_hot),
         *(("categorical", name) for name in roles.categorical),
     )
-    for argument, name in (*roles.beside.items(), *labels):
+    for argument, name in (*roles.non_features.items(), *labels):
         fitting = allowed.get(argument, (*NUMERIC, "text"))
         if types[name] not in (*fitting, ""):
             raise IngestError(
@@ -396,15 +424,15 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
             )
 
 
-def _find_odd_text(column: ColumnSummary) -> str:
-    """Return the first value that makes a column text and not numbers, or else its first value."""
-    names = [*column.levels]
-    is_odd = np.isnan(read_numbers(as_text(names), NumberForm(), is_strict=True))
+def _first_non_numeric(column: ColumnSummary) -> str:
+    """Return a text column's first non-numeric value, or its first value if all are numeric."""
+    names = [*column.category_counts]
+    is_odd = np.isnan(read_numbers(as_text(names), NumberFormat(), is_strict=True))
     return names[int(np.argmax(is_odd))]
 
 
 def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, label: str) -> None:
-    """Refuse missing values unless they are kept or dropped, and say how many rows are dropped."""
+    """Raise an error for missing values that cannot be kept or dropped, and log dropped rows."""
     n_rows, n_complete = summary.n_rows, sum(summary.complete)
     if n_rows == 0:
         raise IngestError(f"{label} has no rows")
@@ -413,52 +441,52 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
         counts = {name: count for name, count in counts.items() if name not in roles.features}
     if not counts:
         return
-    found = ", ".join(f"{name} ({count:,})" for name, count in counts.items())
+    listed = ", ".join(f"{name} ({count:,})" for name, count in counts.items())
     if missing == "error":
         raise IngestError(
-            f"{label} has missing values: {found}. Leave out these rows with missing='drop', keep "
+            f"{label} has missing values: {listed}. Leave out these rows with missing='drop', keep "
             "NaN with missing='keep', or leave out columns with drop=[...]"
         )
     if missing == "keep":
         raise IngestError(
-            f"{label} has missing values where none can be kept: {found}. Use missing='drop', "
+            f"{label} has missing values where none can be kept: {listed}. Use missing='drop', "
             "which leaves out all rows with a missing value"
         )
     if n_complete == 0:
         raise IngestError(
-            f"{label} has missing values in every row: {found}. Leave out columns with drop=[...]"
+            f"{label} has missing values in every row: {listed}. Leave out columns with drop=[...]"
         )
     dropped = f"{n_rows - n_complete:,} of {n_rows:,}"
-    logger.warning("%s: %s rows are left out, since values are missing: %s", label, dropped, found)
+    logger.warning("%s: %s rows are left out, since values are missing: %s", label, dropped, listed)
 
 
 def _choose_encoder(
     columns: Mapping[str, ColumnSummary], roles: ColumnRoles, dtype: str | None, label: str
 ) -> tuple[TableEncoder, dict[str, list[Any]]]:
-    """Choose how features are encoded, and return the categories of those that become codes."""
+    """Create the feature encoder, and return it with the categories of each column of codes."""
     encoders: list[Encoder] = []
     categories = {}
     for name in roles.features:
         if name not in roles.encoded:
             encoders.append(NumberEncoder(name, 0.0, 1.0, is_plain=True))
             continue
-        levels = _find_levels(columns[name], name)
-        names = [*map(level_name, levels)]
+        values = _list_categories(columns[name], name)
+        names = [*map(category_name, values)]
         if name in roles.one_hot:
-            encoders.append(LevelEncoder(name, names, is_dense=True))
+            encoders.append(CategoryEncoder(name, names, is_dense=True))
             continue
         given = roles.categorical[name]
         if given is not None:
-            levels, found = list(given), names
-            names = [*map(level_name, given)]
-            if unseen := [each for each in found if each not in {*names}]:
+            values, observed = list(given), names
+            names = [*map(category_name, given)]
+            if unseen := [each for each in observed if each not in {*names}]:
                 raise IngestError(
                     f"column {name!r} of {label} has values that are not among its categories: "
                     f"{shorten_list(unseen)}. Drop their rows, or make them missing and pass "
                     "missing='keep', which leaves them in no category"
                 )
-        categories[name] = levels
-        encoders.append(LevelEncoder(name, names))
+        categories[name] = values
+        encoders.append(CategoryEncoder(name, names))
     numeric = {columns[name].type for name in roles.features if name not in roles.encoded}
     if dtype is None:
         is_single = "single" in numeric and numeric <= {"single", "bool", ""}
@@ -468,21 +496,21 @@ def _choose_encoder(
     return TableEncoder(encoders, np.dtype(dtype)), categories
 
 
-def _find_levels(column: ColumnSummary, name: str) -> list[Any]:
-    """Return the distinct values of a column in order; IngestError refuses too many."""
-    if column.n_uncounted or len(column.levels) > MAX_LABELS:
+def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
+    """Return a column's distinct values, sorted. Raises `IngestError` if there are too many."""
+    if column.n_uncounted or len(column.category_counts) > MAX_LABELS:
         raise IngestError(
             f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
         )
-    dtype = _LEVEL_TYPES.get(column.type, np.dtype(np.float64))
-    levels: list[Any] = np.sort(type_levels([*column.levels], dtype)).tolist()
-    return levels
+    dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
+    categories: list[Any] = np.sort(cast_categories([*column.category_counts], dtype)).tolist()
+    return categories
 
 
 def _choose_target(column: ColumnSummary, name: str) -> Target:
     """Choose how a target is stored."""
     if column.type == "text":
-        return Target.of_labels(np.array(_find_levels(column, name), dtype=object))
+        return Target.of_labels(np.array(_list_categories(column, name), dtype=object))
     if column.type == "bool":
         return Target.of_labels(np.array([False, True]))
     dtypes = {"integer": np.int64, "single": np.float32}

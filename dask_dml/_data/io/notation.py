@@ -1,8 +1,9 @@
-"""How the values of a frame were written in the CSV files that it was read from.
+"""Records how the values of a DataFrame were formatted in the CSV files it was read from.
 
-A float does not show whether its text had a decimal comma. The reader therefore records that in
-``DataFrame.attrs``, which pandas and Dask keep when rows or columns are selected and when a frame
-is computed or written to Parquet. A model that is fitted on the frame reads later files alike.
+Once parsed, a float no longer shows whether it was written with a decimal comma. The reader
+therefore stores this in ``DataFrame.attrs``, which pandas and Dask preserve when rows or columns
+are selected and when the DataFrame is computed or written to Parquet. A model fitted on the
+DataFrame then parses new files in the same way.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ ATTRIBUTE = "dask_dml.notation"
 
 @dataclass(frozen=True)
 class Notation:
-    """The decimal mark of a column of numbers, or the format of a column of times.
+    """The decimal mark of a numeric column, or the format of a datetime column.
 
-    ``is_guess`` is True if three digits follow every point and comma, as in "250.000". With the
-    other mark, all values would be ``factor`` times as large; ``factor`` is None if only some
-    would. Times that were written with an offset (``has_offset``) were converted to UTC.
+    ``is_guess`` is True if the mark is ambiguous because every point and comma is followed by three
+    digits, as in "250.000". Under the other reading, all values would be ``factor`` times as large;
+    ``factor`` is None if only some of them would. ``has_offset`` is True if the timestamps had a
+    UTC offset and were converted to UTC.
     """
 
     decimal: str = ""
@@ -36,15 +38,15 @@ class Notation:
 
 
 def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
-    """Return the ``attrs`` of a frame; as one string, since pandas copies them at every step."""
+    """Encode notations as ``attrs``. They form one string, since pandas copies attrs constantly."""
     unusual = {name: asdict(each) for name, each in notations.items() if each != Notation()}
     return {ATTRIBUTE: json.dumps(unusual)} if unusual else {}
 
 
 def get_notations(table: Any) -> dict[str, Notation]:
-    """Return the notation of the columns that a frame was read with, dropped ones included."""
+    """Return the notation of each column that was read, including columns dropped since then."""
     frames = [table]
-    if is_dask_frame(table):  # a merge drops the attributes, but its inputs still have them
+    if is_dask_frame(table):  # a merge drops `attrs`, so also look at the graph's inputs
         frames = [table._meta]
         for source in (node for node in table.expr.walk() if not node.dependencies()):
             with suppress(NotImplementedError):  # the inputs of `from_delayed` are not frames
@@ -58,5 +60,5 @@ def get_notations(table: Any) -> dict[str, Notation]:
 
 
 def get_decimals(table: Any) -> dict[str, str]:
-    """Return the decimal marks among the notations of a frame."""
+    """Return the recorded decimal mark of each column that has one."""
     return {name: each.decimal for name, each in get_notations(table).items() if each.decimal}

@@ -1,4 +1,4 @@
-"""Files of tables as dask DataFrames, for everything that takes raw rows."""
+"""Reads CSV and Parquet files as Dask DataFrames, for all functions that accept raw tables."""
 
 from __future__ import annotations
 
@@ -18,7 +18,12 @@ import pandas as pd
 from dask.dataframe.utils import clear_known_categories
 from dask.delayed import delayed
 
-from dask_dml._data.columns.parse_text import MISSING_MARKS, NumberForm, TextSummary, summarise_text
+from dask_dml._data.columns.parse_text import (
+    MISSING_MARKS,
+    NumberFormat,
+    TextSummary,
+    summarise_text,
+)
 from dask_dml._data.compute import run
 from dask_dml._data.io import csv as csv_files
 from dask_dml._data.io.file_schema import (
@@ -29,12 +34,12 @@ from dask_dml._data.io.file_schema import (
     File,
     Format,
     arrow,
+    blank_missing,
     choose_types,
     convert_column,
     describe_files,
-    find_files,
-    hide_missing,
     keep_verbatim,
+    list_files,
     plain_suffix,
     shorten_list,
 )
@@ -43,16 +48,16 @@ from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml.errors import IngestError, StoreExistsError
 
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
-# Bytes of the row groups in one part of a Parquet file, before compression.
+# The row groups of a Parquet file are combined into parts of about this many uncompressed bytes.
 _PART_BYTES = 64 * 2**20
-# Some row groups of a Parquet file, and the number of the first row.
+# A part of a Parquet file consists of the file, its row groups, and the index of its first row.
 _ParquetPart: TypeAlias = tuple[File, list[int], int]
 
 
 class OpenedTable(NamedTuple):
-    """Files as a dask DataFrame, and a way to pass some of their columns through unchanged.
+    """Files opened as a Dask DataFrame, plus a reader that passes columns through unchanged.
 
-    ``read_verbatim(part, columns)`` reads one of the ``parts``; there is one for each partition.
+    ``parts`` has one entry per partition, and ``read_verbatim(part, columns)`` reads one of them.
     """
 
     frame: Any
@@ -61,7 +66,10 @@ class OpenedTable(NamedTuple):
 
 
 def are_table_files(source: Any) -> bool:
-    """Whether a source names CSV or Parquet files, a glob or a folder of them, and no dataset."""
+    """Return whether a source refers to CSV or Parquet files (as paths, a glob or a directory).
+
+    A Zarr dataset does not count.
+    """
     if isinstance(source, list | tuple):
         return bool(source) and all(map(are_table_files, source))
     if not isinstance(source, str | os.PathLike):
@@ -89,54 +97,66 @@ def read_frame(
     na_values: Sequence[str] = (),
     storage_options: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Open files of a table as a dask DataFrame, with a partition for each part of a file.
+    r"""Read CSV or Parquet files as a Dask DataFrame, splitting large files into partitions.
 
-    CSV files are read once for the types of their columns, which are the same in all files. A
-    column is numeric if all its values are numbers, or stand for missing ones as ``NA``, ``?`` and
-    ``-`` do. Otherwise its text stays as it is written, and so do codes such as 01067. Booleans and
-    dates are found in the same way; times with an offset become those of UTC. A warning names
-    columns that are nearly numbers or dates. ``attrs`` of the frame record decimal marks and date
-    formats, so that a `TableVectorizer` fitted on it reads later files in the same way.
+    CSV files are scanned once to infer column types that hold for all files. A column is numeric if
+    all its values are numbers or missing-value markers such as ``NA``, ``?`` and ``-``. Otherwise
+    it is kept as text, and so are codes such as 01067. Booleans and dates are inferred in the same
+    way, and timestamps with an offset are converted to UTC. A warning lists the columns that are
+    mostly, but not entirely, numbers or dates. Decimal marks and date formats are recorded in the
+    DataFrame's ``attrs``, so that a `TableVectorizer` fitted on it parses new files the same way.
 
     Parameters
     ----------
     source : str, Path or list of them
-        CSV or Parquet files, as paths, globs, folders or fsspec URLs. A folder named ``year=2024``
-        adds a column ``year``.
+        CSV or Parquet files, as paths, globs, directories or fsspec URLs. A Hive-style directory
+        named ``year=2024`` adds a column ``year``.
     dtype : type or dict of str to type, optional
-        Types of all columns, or of some, as in `pandas.read_csv`. If all have one, CSV files are
-        not read for their types.
+        Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
+        are not scanned.
     sep, decimal, thousands, encoding : str, optional
-        Separator of columns, decimal mark, separator of thousands and encoding of CSV files. By
-        default they are found out: separator and encoding for each file, the others by column.
+        The column separator, decimal mark, thousands separator and encoding of CSV files. By
+        default they are detected: the separator and encoding per file, the others per column.
     na_values : sequence of str or numbers
-        Further values that stand for missing ones, in all columns.
+        Additional values to treat as missing, in all columns.
     storage_options : dict, optional
-        Options for the filesystem of URLs, such as ``{"key": ..., "secret": ...}``.
+        Filesystem options for URLs, such as ``{"key": ..., "secret": ...}``.
 
     Returns
     -------
     dask DataFrame
-        All rows, which are read when they are computed.
+        A lazy DataFrame with the rows of all files.
 
     Raises
     ------
     IngestError
-        If files are missing or malformed, if their columns differ, or if values do not fit
+        If files are missing or malformed, their columns differ, or values cannot be converted to
         ``dtype``.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> from pathlib import Path
+    >>> import dask_dml as dml
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     path = Path(directory, "prices.csv")
+    ...     _ = path.write_text("city;price\nBonn;1,5\nLyon;2,25\n")
+    ...     frame = dml.read_frame(path).compute()
+    >>> frame["price"].tolist()
+    [1.5, 2.25]
     """
-    kind, files = find_files(source, None, storage_options)
+    kind, files = list_files(source, None, storage_options)
     options = CsvOptions(sep, decimal, thousands, encoding, na_values)
     return open_tables(kind, files, options, dtype).frame
 
 
-def open_for(model: Any, source: Any) -> OpenedTable:
-    """Open files for a fitted model, so that their text means what it meant in training."""
-    return open_tables(*find_files(source, None), get_csv_options(model))
+def open_for_model(model: Any, source: Any) -> OpenedTable:
+    """Open files for a fitted model, parsing them in the same way as its training data."""
+    return open_tables(*list_files(source, None), get_csv_options(model))
 
 
 def get_csv_options(model: Any) -> CsvOptions:
-    """Return what the first step of a fitted model remembers of the text in its columns."""
+    """Return the CSV options that the first step of a fitted model recorded during training."""
     if hasattr(model, "best_estimator_"):
         return get_csv_options(model.best_estimator_)
     if hasattr(model, "steps"):
@@ -164,13 +184,16 @@ def open_tables(
 
 
 def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list[str]:
-    """Return the columns of the first file and its folders, and refuse files that have others."""
+    """Return the columns of the first file, and raise an error if another file's columns differ.
+
+    Columns that come from Hive partition directories are included.
+    """
     names: list[str] = []
     for file, own in zip(files, columns, strict=True):
-        found = list(dict.fromkeys([*own, *file.folders]))
-        names = names or found
-        missing = [name for name in names if name not in found]
-        extra = [name for name in found if name not in names]
+        actual = list(dict.fromkeys([*own, *file.folders]))
+        names = names or actual
+        missing = [name for name in names if name not in actual]
+        extra = [name for name in actual if name not in names]
         if missing or extra:
             parts = [f"lacks {', '.join(missing)}"] if missing else []
             parts += [f"has {', '.join(extra)} besides"] if extra else []
@@ -181,7 +204,7 @@ def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list
 
 
 def _summarise_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
-    return summarise_text(hide_missing(arrow().array([file.folders[name]]), missing))
+    return summarise_text(blank_missing(arrow().array([file.folders[name]]), missing))
 
 
 def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedTable:
@@ -198,7 +221,7 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
     given |= {name: str for name in options.as_text if name in names}
     given = {name: wanted for name, wanted in given.items() if wanted is not None}
     text = ColumnType("str", options.missing)
-    form = NumberForm(options.decimals[0])
+    form = NumberFormat(options.decimals[0])
     marks, is_plain = options.missing | MISSING_MARKS, form.decimal == "."
     notation = Notation("" if is_plain else form.decimal)
     types = {
@@ -208,8 +231,8 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
         for name, wanted in given.items()
     }
     if len(types) < len(names):
-        parts, found = _scan_csv(files, [name for name in names if name not in types], options)
-        types |= found
+        parts, inferred = _scan_csv(files, [name for name in names if name not in types], options)
+        types |= inferred
     else:
         parts = [part for head in heads for part in csv_files.split_file(head)]
     meta = pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in names})
@@ -228,16 +251,16 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
 def _scan_csv(
     files: Sequence[File], names: list[str], options: CsvOptions
 ) -> tuple[list[csv_files.CsvPart], dict[str, ColumnType]]:
-    """Read CSV files to find their parts and the types of columns, and warn of doubtful ones."""
+    """Scan CSV files to split them into parts and infer column types; warn of doubtful columns."""
     scan = delayed(csv_files.scan_file, pure=False)
     scans = run([scan(file, options, names) for file in files], is_local=False)
-    parts = [part for found, _ in scans for part in found]
+    parts = [part for file_parts, _ in scans for part in file_parts]
     summaries = dict.fromkeys(names, TextSummary())
-    for file, (_, found) in zip(files, scans, strict=True):
+    for file, (_, in_file) in zip(files, scans, strict=True):
         for name in names:
-            in_folder = name not in found
+            in_folder = name not in in_file
             summaries[name] += (
-                _summarise_folder(file, name, options.missing) if in_folder else found[name]
+                _summarise_folder(file, name, options.missing) if in_folder else in_file[name]
             )
     types, doubts = choose_types(summaries, options, all(part.sep == "," for part in parts))
     if doubts and options.warns:
@@ -251,15 +274,16 @@ def _scan_csv(
 
 @dataclass(frozen=True)
 class _ParquetSchema:
-    """The columns of a table in Parquet files.
+    """The combined schema of a table that is stored in Parquet files.
 
-    ``types`` is a pyarrow.Schema that holds the values of all files, and some are missing in the
-    columns ``with_gaps``. ``index`` is the column that pandas wrote as the index, or the start and
-    step of the numbers in it. ``attrs`` has the notation of the CSV files that the rows came from.
+    ``types`` is a pyarrow.Schema that can hold the values of all files. ``with_nulls`` names the
+    columns that may contain nulls. ``index`` is the name of the column that pandas stored as the
+    index, or the start and step of a RangeIndex. ``attrs`` holds the notation of the CSV files that
+    the data originally came from.
     """
 
     types: Any
-    with_gaps: frozenset[str]
+    with_nulls: frozenset[str]
     index: Any
     attrs: Mapping[str, str]
 
@@ -283,8 +307,8 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
             f"a column of {describe_files(files)} has types that do not go together: {error}. "
             "Write it with the same type in all files"
         ) from error
-    with_gaps = frozenset().union(*(each.with_gaps for each in schemas))
-    schema = _ParquetSchema(types, with_gaps, schemas[0].index, schemas[0].attrs)
+    with_nulls = frozenset().union(*(each.with_nulls for each in schemas))
+    schema = _ParquetSchema(types, with_nulls, schemas[0].index, schemas[0].attrs)
     options = CsvOptions(decimal=".")
     in_folders = {
         name: reduce(add, (_summarise_folder(file, name, options.missing) for file in files))
@@ -292,7 +316,7 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
         if name not in schema.columns
     }
     of_folders, _ = choose_types(in_folders, options, are_commas_separators=False)
-    parts = [part for found, _ in scans for part in found]
+    parts = [part for file_parts, _ in scans for part in file_parts]
     verbatim = partial(_read_parquet_verbatim, schema=schema, of_folders=of_folders)
     is_decimal = arrow("types").is_decimal
     fields = [each.with_type(pa.float64()) if is_decimal(each.type) else each for each in types]
@@ -305,7 +329,7 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
 
 
 def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
-    """Read the footer of a file: its row groups, small ones together, and its columns."""
+    """Read a file's footer, and return its parts (which combine small row groups) and schema."""
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         schema, metadata = reader.schema_arrow, reader.metadata
@@ -317,7 +341,7 @@ def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
         (file, list(range(start, end)), first_rows[start])
         for start, end in pairwise([*starts, len(groups)])
     ]
-    with_gaps = {
+    with_nulls = {
         column.path_in_schema.partition(".")[0]
         for group in groups
         if group.num_rows
@@ -330,7 +354,10 @@ def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
         name: text for name, text in of_pandas.get("attributes", {}).items() if name == ATTRIBUTE
     }
     return parts, _ParquetSchema(
-        schema.remove_metadata(), frozenset(with_gaps), index[0] if len(index) == 1 else None, attrs
+        schema.remove_metadata(),
+        frozenset(with_nulls),
+        index[0] if len(index) == 1 else None,
+        attrs,
     )
 
 
@@ -340,7 +367,10 @@ def _read_parquet(
     schema: _ParquetSchema,
     of_folders: Mapping[str, ColumnType],
 ) -> pd.DataFrame:
-    """Read some columns of a part, with the index that pandas wrote, and those ``of_folders``."""
+    """Read the given columns of a part, and restore the index that pandas stored.
+
+    ``of_folders`` has the types of the columns that come from Hive partition directories.
+    """
     pa, types, index = arrow(), arrow("types"), schema.index
     names = [name for name in columns if name not in of_folders]
     names += [index] if isinstance(index, str) else []
@@ -348,15 +378,15 @@ def _read_parquet(
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         table = reader.read_row_groups(groups, columns=names, use_threads=False)
-    # Types are the same in all parts, whatever is missing in this one.
+    # All parts must get the same dtypes, whether or not this particular part contains nulls.
     fields, dtypes = [], {}
     for field in map(schema.types.field, names):
         dtype = field.type
         if types.is_dictionary(dtype):
             dtype, dtypes[field.name] = dtype.value_type, "category"
-        elif field.name in schema.with_gaps and types.is_integer(dtype):
+        elif field.name in schema.with_nulls and types.is_integer(dtype):
             dtypes[field.name] = str(dtype).replace("int", "Int").replace("uI", "UI")
-        elif field.name in schema.with_gaps and types.is_boolean(dtype):
+        elif field.name in schema.with_nulls and types.is_boolean(dtype):
             dtypes[field.name] = "boolean"
         fields.append(field.with_type(dtype))
     plain = table.select(names).cast(pa.schema(fields))
@@ -380,7 +410,7 @@ def _read_parquet_verbatim(
     schema: _ParquetSchema,
     of_folders: Mapping[str, ColumnType],
 ) -> pd.DataFrame:
-    """Read columns with types that hold their values exactly, and are the same in all parts."""
+    """Read columns with lossless dtypes that are the same in all parts."""
     kept = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
     frame = _read_parquet(part, columns, schema, kept)
     for name in {*columns} - kept.keys():
@@ -394,9 +424,9 @@ def _read_parquet_verbatim(
 
 
 def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
-    """Write a dask DataFrame as Parquet files, one for each partition.
+    """Write a Dask DataFrame as Parquet files, one per partition.
 
-    StoreExistsError says that the folder exists and is not to be overwritten.
+    Raises `StoreExistsError` if the directory exists and ``overwrite`` is False.
     """
     if Path(folder).exists() and not overwrite:
         raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")

@@ -1,4 +1,4 @@
-"""Writes rows of any container to a store, in blocks that keep their order."""
+"""Writes arrays and DataFrames to a Zarr store in blocks, preserving the order of the rows."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from dask_dml._data.compute import cluster_client, run, using_cluster
 from dask_dml._data.dask_collections import (
     Sliced,
     delayed_chunks,
-    find_chunk_sizes,
     is_frame,
     lazy_arrays,
     unwrap_array,
+    with_known_chunks,
 )
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import (
@@ -34,21 +34,21 @@ from dask_dml._data.dtypes import (
     is_sparse,
     object_block,
 )
-from dask_dml._data.zarr.atomic_write import draft
+from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
     CategoricalFeatures,
     Features,
     SparseFeatures,
     sparse_nbytes,
 )
-from dask_dml._data.zarr.locations import Place, find_place, is_process_local
+from dask_dml._data.zarr.locations import StoreLocation, is_process_local, resolve_location
 from dask_dml._data.zarr.store import (
     Group,
     ZarrArray,
     check_all_chunks_arrived,
     check_free,
     create_array,
-    seal,
+    mark_complete,
     write_chunk,
     write_whole,
 )
@@ -57,9 +57,9 @@ from dask_dml._matrix.operations import as_csr, empty_csr, row_counts
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import DataError, IncompatibleError
 
-# The sample is read whole, by each process that opens it.
+# The stored random sample is kept small, because every process that opens it reads all of it.
 _SAMPLE_BYTES = 16_000_000
-# Distinct values of y that can be classes: labels, and integers.
+# The maximum number of distinct labels in y, and of distinct integers that are recorded as classes.
 MAX_LABELS = 10_000
 _MAX_INTEGER_CLASSES = 1_000
 
@@ -80,44 +80,46 @@ def write_dataset(
     seed: int = 0,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Dataset:
-    """Write rows to a Zarr store, in blocks and in their order.
+    """Write features and a target to a Zarr store in blocks, preserving the order of the rows.
 
     Parameters
     ----------
     store : str, Path or zarr store
-        A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. A dataset can be
-        opened once it is complete.
+        A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. The dataset cannot
+        be opened until it has been written completely.
     X : array-like, sparse matrix, dask array, pandas, dask or polars DataFrame
-        Features of shape (n, p). float32 and float64 are kept, float16 becomes float32, other
-        numbers and booleans float64. NaN is allowed. Sparse matrices and dask arrays of sparse
-        blocks are stored as CSR. Dask collections are computed twice if their lengths are unknown
-        or their blocks are sparse.
+        Features of shape (n, p). float32 and float64 are kept, float16 becomes float32, and other
+        numbers and booleans become float64. NaN is allowed. Sparse matrices and Dask arrays of
+        sparse blocks are stored as CSR. Dask collections are computed twice if their lengths are
+        unknown or their blocks are sparse.
     y : array-like, dask array, Series or None
-        Target of shape (n,). Strings and booleans are stored as codes of the sorted labels. Pass
-        None if another owner of the same rows has the target; `ids` then join the two stores.
+        Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
+        Pass None if another party holds the target for these rows; the two stores are then joined
+        on `ids`.
     layout : {"horizontal", "vertical", "hybrid"}
-        Cut blocks of whole rows, of whole columns, or both ways.
+        Whether to partition the data by rows, by columns, or both.
     chunks : "auto", (int, int), dict or int
-        Rows and columns of a block; "auto" makes blocks of at most 32 MB.
+        Number of rows and columns per block. "auto" makes blocks of at most 32 MB.
     feature_names : sequence of str, optional
-        By default the columns of a DataFrame, else x0, x1, ...
+        Defaults to the column names of a DataFrame, or else to x0, x1, ...
     sample_weight : array-like, dask array or Series, optional
-        Weights of shape (n,), finite and not negative.
+        Finite, non-negative weights of shape (n,).
     ids : array-like, dask array or Series, optional
         Integers or strings of shape (n,) that identify the rows. Required if y is None.
     overwrite : bool
-        Replace an existing Zarr store. It stays until the new one is complete, so X and y may be
-        read from it. Files that are no Zarr store are never replaced.
+        Whether to replace an existing Zarr store. The old store is kept until the new one is
+        complete, so X and y may be read from it. Anything other than a Zarr store is never
+        replaced.
     target : str, optional
-        Name of y; by default the name of a Series.
+        The name of y. Defaults to the name of the Series.
     sample_rows : int or "auto"
-        Rows of the random sample that is stored beside the data. "auto" takes 10,000 rows or 40 for
-        each column, whichever is more, but at most 16 MB.
+        Number of rows in the random sample that is stored with the data. "auto" takes 10,000 rows
+        or 40 per column, whichever is more, but at most 16 MB.
     seed : int
-        Seed of the sample.
+        Random seed for the sample.
     storage_options : dict, optional
-        Options for the filesystem of a URL, such as ``{"key": ..., "secret": ...}``, as in pandas
-        and Dask. They are sent to workers with the dataset.
+        Filesystem options for a URL, such as ``{"key": ..., "secret": ...}``, as in pandas and
+        Dask. They are sent to the workers with the dataset.
 
     Returns
     -------
@@ -126,34 +128,45 @@ def write_dataset(
     Raises
     ------
     DataError
-        If shapes or values cannot be stored; the message names the argument.
+        If the shapes or values cannot be stored. The message names the argument.
     StoreExistsError
         If ``store`` exists and ``overwrite`` is False, or if it is not a Zarr store.
     StoreError
-        If the store refuses access or does not answer in time.
+        If the store denies access or times out.
     IncompatibleError
-        If ``chunks`` do not fit the ``layout``, if the layout cuts sparse rows, or if there are
-        ``storage_options`` and ``store`` is not a URL.
+        If ``chunks`` does not match the ``layout``, if the layout would split sparse rows, or if
+        ``storage_options`` is given and ``store`` is not a URL.
 
     Notes
     -----
-    The workers of the current cluster write the blocks of dask collections that they compute.
-    Without a cluster, and for other inputs, threads of this process write them.
+    On a cluster, each block of a Dask collection is written by the worker that computes it. Without
+    a cluster, and for in-memory inputs, threads in this process write the blocks.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> X, y = np.arange(12.0).reshape(6, 2), [0, 1, 0, 1, 0, 1]
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     dataset = dml.write_dataset(f"{directory}/train.zarr", X, y, chunks=(3, 2))
+    ...     dataset.X.chunks, list(dataset.feature_names)
+    (((3, 3), (2,)), ['x0', 'x1'])
     """
-    place = find_place(store, storage_options)
-    check_free(place, overwrite, "dataset")
+    location = resolve_location(store, storage_options)
+    check_free(location, overwrite, "dataset")
     if y is None and (ids is None or target is not None):
         given = "ids are missing" if ids is None else f"target={target!r} names it"
         raise DataError(
-            f"y is None and {given}: a store without y holds columns of an owner, which are joined "
-            "by ids to those of the owner of the target. Pass ids=..., or y"
+            f"y is None and {given}: a store without y holds one party's columns, which are joined "
+            "by ids to those of the party with the target. Pass ids=..., or y"
         )
     columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
     rows = read_rows(X, "X", feature_names, chunks, layout, **columns)
     return write_rows(
         rows if target is None else replace(rows, target_name=target),
         None if y is None else describe_target(rows.columns["y"], rows.is_local),
-        place,
+        location,
         layout=layout,
         chunks=chunks,
         overwrite=overwrite,
@@ -164,11 +177,11 @@ def write_dataset(
 
 @dataclass(frozen=True)
 class InputRows:
-    """Features X of shape (n, p), and the columns that belong to them: y, sample_weight and ids.
+    """The features X, of shape (n, p), and the accompanying ``columns``: y, sample_weight and ids.
 
-    All are dask arrays of known lengths. If ``is_local``, threads of this process compute them.
-    Blocks of X hold floats; with ``categories``, each is a `CategoricalBlock`. ``target_name`` is
-    the name of y, if it has one.
+    All are Dask arrays with known chunk sizes. If ``is_local``, they are computed by threads in
+    this process. The blocks of X hold floats, or are `CategoricalBlock` objects if there are
+    ``categories``. ``target_name`` is the name of y, if it has one.
     """
 
     X: da.Array
@@ -187,21 +200,21 @@ def read_rows(
     layout: Layout = "horizontal",
     **columns: Any,
 ) -> InputRows:
-    """Open features, and the columns that belong to them, by the names of their arguments.
+    """Convert X and its accompanying ``columns`` (y, sample_weight, ids) to Dask arrays.
 
-    Features in this process are cut by ``chunks`` and ``layout``, without a copy of the whole. A
-    dask collection of unknown length is computed once to count its rows. ``argument`` is the name
-    of X in errors.
+    In-memory features are split according to ``chunks`` and ``layout``, without copying them all at
+    once. A Dask collection of unknown length is computed once to count its rows. ``argument`` is
+    the name used for X in error messages.
 
-    DataError refuses X if it is not 2-D, has no row or column, or holds other values than real
-    numbers, and a column that is not 1-D or has another length than X.
+    Raises `DataError` if X is not 2-D, is empty or contains anything but real numbers, or if one of
+    the ``columns`` is not 1-D or differs from X in length.
     """
     X = unwrap_array(X, argument)
     given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
     is_local = not any(map(is_dask_collection, (X, *given.values())))
     blocks = X if is_dask_collection(X) else _cut_local(X, argument, chunks, layout)
     arrays = lazy_arrays(X=blocks, **given)
-    arrays = dict(zip(arrays, find_chunk_sizes(*arrays.values()), strict=True))
+    arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
     blocks = arrays.pop("X")
     _check_shape(blocks, argument)
     for name, column in arrays.items():
@@ -216,7 +229,7 @@ def read_rows(
     meta: Any = np.empty((0, 0), dtype)
     if issparse(blocks._meta):
         form, meta = partial(as_csr, dtype=dtype), empty_csr(blocks.shape[1], dtype)
-    y = given.get("y")  # a Series, or a frame of one column, has the name of the target
+    y = given.get("y")  # the target is named after a Series or a single-column DataFrame
     name = getattr(y, "columns", [getattr(y, "name", None)])[0]
     return InputRows(
         blocks.map_blocks(form, dtype=dtype, meta=meta),
@@ -228,7 +241,7 @@ def read_rows(
 
 
 def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
-    """Cut features in this process into blocks."""
+    """Split in-memory features into the blocks of a Dask array."""
     if is_frame(X):
         check_numeric(X)
         dtype = float_type(X.dtypes)
@@ -256,10 +269,10 @@ def _check_shape(X: Any, argument: str) -> None:
 
 
 def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
-    """Return the float type in which values of ``dtype`` are stored.
+    """Return the float dtype in which values of ``dtype`` are stored.
 
-    float32 and float64 stay, float16 becomes float32, and all other real numbers float64. DataError
-    refuses other values.
+    float32 and float64 are kept, float16 becomes float32, and all other real numbers become
+    float64. Any other dtype raises a `DataError`.
     """
     if getattr(dtype, "kind", "O") not in "fbiu":
         raise DataError(
@@ -276,25 +289,27 @@ def dense_block(block: Any) -> NDArray[Any]:
 
 
 def _choose_names(given: Sequence[str] | None, X: Any, n_columns: int) -> list[str]:
-    """Return the given names, or else those of the input, or else x0, x1, ...; refuse odd ones."""
+    """Return validated feature names: the given ones, else the columns of X, else x0, x1, ..."""
     own = map(str, getattr(X, "columns", default_names(n_columns)))
     names: list[Any] = [*(own if given is None else given)]
     if len(names) != n_columns:
         raise DataError(f"feature_names has {len(names)} names and X has {n_columns} columns")
-    odd = [name for name in names if not isinstance(name, str)]
-    if odd:
-        raise DataError(f"feature_names must be strings, found {odd[0]!r}")
+    invalid = [name for name in names if not isinstance(name, str)]
+    if invalid:
+        raise DataError(f"feature_names must be strings, found {invalid[0]!r}")
     if len(set(names)) < n_columns:
-        twice = sorted({name for name in names if names.count(name) > 1})
-        raise DataError(f"feature_names must be unique, found more than once: {', '.join(twice)}")
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        raise DataError(
+            f"feature_names must be unique, found more than once: {', '.join(duplicates)}"
+        )
     return [str(name) for name in names]
 
 
 @dataclass(frozen=True)
 class Target:
-    """The form in which y is stored: as numbers, or as codes of sorted ``labels``.
+    """Describes how y is stored: as numbers, or as indices into the sorted ``labels``.
 
-    ``dtype`` is the type of the stored numbers or codes.
+    ``dtype`` is the dtype of the stored numbers or indices.
     """
 
     dtype: np.dtype[Any]
@@ -302,16 +317,16 @@ class Target:
 
     @classmethod
     def of_labels(cls, labels: NDArray[Any]) -> Target:
-        """Store sorted labels as codes, in the smallest integers that hold them."""
+        """Create a target that stores label indices in the smallest sufficient integer dtype."""
         return cls(np.min_scalar_type(-max(len(labels), 1)), labels)
 
     @property
     def is_integer(self) -> bool:
-        """Whether y is stored as integers, which may be classes."""
+        """Whether y is stored as plain integers, which might be class labels."""
         return self.labels is None and self.dtype.kind in "iu"
 
     def encode(self, block: Any) -> NDArray[Any]:
-        """Return the stored values of a block of y."""
+        """Convert a block of y to the values that are stored."""
         if self.labels is None:
             return np.asarray(block, dtype=self.dtype)
         import pandas as pd
@@ -320,9 +335,9 @@ class Target:
 
 
 def describe_target(y: da.Array, is_local: bool) -> Target:
-    """Decide how y is stored; this computes its labels if they are not numbers.
+    """Decide how y is stored. If y is not numeric, this computes it to collect its labels.
 
-    DataError refuses labels that are missing, of mixed types or too many.
+    Raises `DataError` if labels are missing, have mixed types or are too numerous.
     """
     import pandas as pd
 
@@ -331,25 +346,25 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
         return Target(block_dtype(y.dtype, "y") if kind == "f" else y.dtype.newbyteorder("="))
     if kind == "b":
         return Target.of_labels(np.array([False, True]))
-    parts = run([delayed(_find_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local)
+    parts = run([delayed(_distinct_labels)(b, i) for i, b in enumerate(y.to_delayed())], is_local)
     labels = pd.unique(np.concatenate(parts))
     if len(labels) > MAX_LABELS:
         raise DataError(
             f"y has more than {MAX_LABELS:,} distinct labels: is it the column to predict?"
         )
-    found = pd.api.types.infer_dtype(labels)
-    if found == "boolean":
+    inferred = pd.api.types.infer_dtype(labels)
+    if inferred == "boolean":
         return Target.of_labels(np.array([False, True]))
-    if found in ("integer", "floating", "mixed-integer-float"):
-        return Target(np.dtype(np.int64 if found == "integer" else np.float64))
-    if found != "string":
+    if inferred in ("integer", "floating", "mixed-integer-float"):
+        return Target(np.dtype(np.int64 if inferred == "integer" else np.float64))
+    if inferred != "string":
         types = ", ".join(sorted({type(label).__name__ for label in labels}))
         raise DataError(f"y mixes or holds values of type {types}: use only numbers, or only str")
     return Target.of_labels(np.sort(labels).astype(str if kind == "U" else object))
 
 
-def _find_labels(block: Any, index: int) -> NDArray[Any]:
-    """Return the distinct values of a block of y, but not more than are refused."""
+def _distinct_labels(block: Any, index: int) -> NDArray[Any]:
+    """Return the distinct values in a block of y, truncated to one more than the limit."""
     import pandas as pd
 
     values = np.asarray(block, dtype=object)
@@ -362,14 +377,14 @@ def _find_labels(block: Any, index: int) -> NDArray[Any]:
     return pd.unique(values)[: MAX_LABELS + 1]
 
 
-def _find_integers(values: NDArray[Any]) -> list[int]:
-    """Return the distinct integers of a block of y, but not more than tell that these are many."""
+def _distinct_integers(values: NDArray[Any]) -> list[int]:
+    """Return the distinct integers in a block of y, truncated to one more than the limit."""
     distinct: list[int] = np.unique(values)[: _MAX_INTEGER_CLASSES + 1].tolist()
     return distinct
 
 
 def _check_weights(values: Any, index: int) -> NDArray[Any]:
-    """Return a block of sample weights as floats; refuse NaN, infinite and negative ones."""
+    """Convert a block of sample weights to floats, rejecting NaN, infinite and negative values."""
     weights = np.asarray(values, block_dtype(values.dtype, "sample_weight"))
     bad = np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))
     if bad.size:
@@ -381,7 +396,7 @@ def _check_weights(values: Any, index: int) -> NDArray[Any]:
 
 
 def _check_ids(values: Any, index: int) -> NDArray[Any]:
-    """Return a block of row ids; refuse missing ones and other values than integers and strings."""
+    """Return a block of row ids, rejecting missing values and all but integers and strings."""
     ids = np.asarray(values)
     if ids.dtype.kind in "iu":
         return ids
@@ -395,7 +410,7 @@ def _check_ids(values: Any, index: int) -> NDArray[Any]:
 def write_rows(
     rows: InputRows,
     target: Target | None,
-    place: Place,
+    location: StoreLocation,
     *,
     layout: Layout,
     chunks: Any,
@@ -403,10 +418,10 @@ def write_rows(
     sample_rows: int | Literal["auto"] = "auto",
     seed: int = 0,
 ) -> Dataset:
-    """Write rows, with y in the form of the ``target``.
+    """Write the rows to a store, encoding y as ``target`` describes.
 
-    Workers of the current cluster compute and write the blocks, unless they are local.
-    `write_dataset` explains the other arguments.
+    Unless the rows are local, the workers of the current cluster compute and write the blocks. See
+    `write_dataset` for the other arguments.
     """
     features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
     n_sample = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
@@ -418,14 +433,15 @@ def write_rows(
         dtypes["ids"] = dtype = rows.columns["ids"].dtype.newbyteorder("=")
         if dtype.kind not in "iuOUT":
             raise DataError(f"ids must be integers or strings, found {dtype}")
-    with draft(place, overwrite) as group:
+    with staged_write(location, overwrite) as group:
         arrays = features.create(group, grid)
         for name, dtype in dtypes.items():
             arrays[name] = create_array(group, name, (grid.n_rows,), dtype, grid.row_chunks[:1])
         drawn = draw_sample(grid.row_chunks, n_sample, seed)
         write = partial(_plan_row_block, arrays, grid, features, target)
-        if is_process_local(place.store) and not rows.is_local and cluster_client() is not None:
-            # The store is in this process's memory: workers would write to copies of it.
+        if is_process_local(location.store) and not rows.is_local and cluster_client() is not None:
+            # The store lives in this process's memory, so workers would only write to their own
+            # copies. Compute each row of blocks on the cluster, and write it here.
             written = []
             for sampled, row_block in zip(drawn, row_blocks, strict=True):
                 with using_cluster():
@@ -433,7 +449,7 @@ def write_rows(
                 written += run([write(sampled, computed)], is_local=True)
         else:
             written = run([*map(write, drawn, row_blocks)], rows.is_local)
-        check_all_chunks_arrived(arrays, place)
+        check_all_chunks_arrived(arrays, location)
         starts = np.cumsum((0, *grid.row_chunks))
         numbers = [start + own for start, own in zip(starts, drawn, strict=False)]
         samples = _write_sample(group, features, np.concatenate(numbers), written)
@@ -454,14 +470,14 @@ def write_rows(
             "classes": classes,
             "sample": {"rows": n_sample, "seed": seed},
         }
-        seal(group, "dataset", [*arrays, *samples], manifest)
-    return open_dataset(place)
+        mark_complete(group, "dataset", [*arrays, *samples], manifest)
+    return open_dataset(location)
 
 
 def _plan_features(
     rows: InputRows, chunks: Any, layout: Layout
 ) -> tuple[Features, BlockGrid, float]:
-    """Return the form of the features in a store, their grid, and the mean bytes of a value."""
+    """Return the storage format of the features, their block grid and the mean bytes per value."""
     (n_rows, n_columns), dtype = rows.X.shape, rows.X.dtype
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
     nbytes = n_rows * (n_numbers * dtype.itemsize + 4 * len(rows.categories))
@@ -498,10 +514,10 @@ def _sample_size(asked: Any, n_rows: int, n_columns: int, itemsize: float) -> in
 def _cut_rows(
     rows: InputRows, features: Features, grid: BlockGrid
 ) -> list[tuple[int, list[Any], dict[str, Any]]]:
-    """Return each row of blocks: its number, its blocks, and the columns beside them by name."""
+    """Return (index, blocks of X, accompanying columns by name) for each row of blocks."""
     arrays = dict(rows.columns)
     if isinstance(features, CategoricalFeatures):
-        # Dask does not join blocks with codes.
+        # Dask cannot concatenate `CategoricalBlock`s, so rechunk the numbers and codes separately.
         for name, width in (("numbers", features.n_numbers), ("codes", len(features.sizes))):
             chunks, meta = (rows.X.chunks[0], (width,)), np.empty((0, 0))
             arrays[name] = rows.X.map_blocks(attrgetter(name), chunks=chunks, meta=meta)
@@ -528,10 +544,10 @@ def _plan_row_block(
     drawn: NDArray[np.int64],
     row_block: tuple[int, list[Any], dict[str, Any]],
 ) -> list[Any]:
-    """Return tasks that write a row of blocks and the columns beside them, given by `_cut_rows`.
+    """Return the tasks that write one row of blocks from `_cut_rows`.
 
-    Their results are the ``drawn`` rows of the blocks and of the columns, for the sample, and the
-    distinct integers of y.
+    The tasks return the ``drawn`` rows of X and of the accompanying columns, which go into the
+    random sample, and the distinct integers in y.
     """
     i, blocks, columns = row_block
     call = partial(delayed, pure=False)
@@ -541,7 +557,7 @@ def _plan_row_block(
     integers, values = None, {}
     if target is not None:
         values["y"] = call(target.encode)(columns["y"])
-        integers = call(_find_integers)(values["y"]) if target.is_integer else None
+        integers = call(_distinct_integers)(values["y"]) if target.is_integer else None
     if "sample_weight" in columns:
         values["sample_weight"] = call(_check_weights)(columns["sample_weight"], i)
     if "ids" in columns:
@@ -555,7 +571,7 @@ def _plan_row_block(
 def _write_sample(
     group: Group, features: Features, numbers: NDArray[np.int64], written: list[Any]
 ) -> list[str]:
-    """Write the sampled rows, which have these numbers, and return the names of their arrays."""
+    """Write the random sample, whose row indices are ``numbers``, and return its array names."""
     features.write_sample(group, [X for X, _, _ in written])
     sample = {"index": numbers}
     for name in {"y", "sample_weight"} & written[0][1].keys():

@@ -1,6 +1,6 @@
-"""`OwnedDataset`: one dataset whose columns are in the stores of different owners.
+"""`OwnedDataset`, a dataset whose columns are in the stores of different parties.
 
-`joining` opens the stores and matches their rows by id.
+The module `join` opens the stores and matches their rows by id.
 """
 
 from __future__ import annotations
@@ -16,89 +16,115 @@ from dask_dml._data.indexing import DatasetView
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
-    # Imported late, since workers import this module: pandas takes 65 MB, and zarr a long time.
+    # These imports are deferred because workers import this module: pandas takes 65 MB, and zarr is
+    # slow to import.
     import pandas as pd
 
     from dask_dml._data.dataset import Dataset
 
-# Separators between the name of an owner and the rest of a worker's name, as in "bank-0".
-MARKS = ("-", "_", ".", "/")
+# Characters that may separate a party's name from the rest of a worker's name, as in "bank-0".
+NAME_SEPARATORS = ("-", "_", ".", "/")
 
 
-def owned_workers(owner: str, workers: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return the addresses of an owner's workers, among those whose identities are given.
+def party_worker_addresses(party: str, workers: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return the addresses of a party's workers, given the scheduler's information on all workers.
 
-    These are the workers that have a Dask resource with the owner's name. If no worker has one,
-    they are the workers named like the owner: ``bank``, ``bank-0``, ``bank_0``, ``bank.0`` or
+    A party's workers are those that provide a Dask resource with its name. If there are none, they
+    are the workers named after the party: ``bank``, ``bank-0``, ``bank_0``, ``bank.0`` or
     ``bank/0``.
 
     Examples
     --------
-    >>> owned_workers("bank", {"tcp://a": {"name": "bank-0"}, "tcp://b": {"name": "b"}})
+    >>> party_worker_addresses("bank", {"tcp://a": {"name": "bank-0"}, "tcp://b": {"name": "b"}})
     ['tcp://a']
     """
     by_resource = [
-        at for at, worker in workers.items() if (worker.get("resources") or {}).get(owner, 0) > 0
+        address
+        for address, worker in workers.items()
+        if (worker.get("resources") or {}).get(party, 0) > 0
     ]
     if by_resource:
         return by_resource
-    names = {at: str(worker.get("name", "")) for at, worker in workers.items()}
-    marked = tuple(owner + mark for mark in MARKS)
-    return [at for at, name in names.items() if name == owner or name.startswith(marked)]
+    names = {address: str(worker.get("name", "")) for address, worker in workers.items()}
+    prefixes = tuple(party + separator for separator in NAME_SEPARATORS)
+    return [
+        address for address, name in names.items() if name == party or name.startswith(prefixes)
+    ]
 
 
 @dataclass(frozen=True)
-class Owner:
-    """An owner of some columns, or of some rows with all columns."""
+class Party:
+    """A party that owns some of the columns, or all columns of some of the rows."""
 
     name: str
-    dataset: Dataset  # the owner's store as it was written
-    columns: tuple[int, int]  # first column among the joined ones, and the one after the last
-    holds_target: bool  # whether the joined dataset has this owner's y, weights and order of rows
-    is_pinned: bool  # whether only the owner's workers (see `owned_workers`) read its data
+    dataset: Dataset  # the party's store as it was written
+    columns: tuple[int, int]  # half-open range of the party's columns in the joined dataset
+    holds_target: bool  # whether the joined dataset uses this party's y, weights and row order
+    is_pinned: (
+        bool  # whether only the party's workers (see `party_worker_addresses`) may read its data
+    )
 
 
 @dataclass(frozen=True, repr=False, eq=False)
 class OwnedDataset(DatasetView):
-    """A dataset whose columns are in the stores of different owners.
+    """A vertically partitioned dataset, whose columns are in the stores of different parties.
 
-    `dask_dml.open_dataset([store_a, store_b, ...], join="id")` returns one. It has the rows whose
-    id is in every store, in the order of the owner of the target. It can be pickled.
+    It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="id")`. It contains the
+    rows whose id occurs in every store, in the order of the party that holds the target. It can be
+    pickled.
 
     Attributes
     ----------
-    owners : tuple of Owner
-        Owners in the order of the given stores and of their columns.
-    parts : tuple of dask array of shape (n_rows, n_columns of the owner)
-        The matched rows of each owner, with the row chunks of the grid and one chunk of columns.
-        Blocks have the form of the owner's store: NumPy arrays, CSR, or codes of categories.
+    owners : tuple of Party
+        The parties, in the order of the given stores, which is also the order of their columns.
+    parts : tuple of dask array of shape (n_rows, n_columns of the party)
+        The matched rows of each party, with the row chunks of the grid and a single column chunk.
+        Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
     X : dask array of shape (n_rows, n_columns)
-        The columns of all owners. Computing this array takes data away from its owners.
+        The columns of all parties. Computing this array moves data off the parties' workers.
     y, sample_weight, ids, layout, grid, feature_names, target, classes
-        See `Dataset`. Weights are those of the target's owner. ids are None if they were compared
-        as hashes. Default names are numbered anew over the columns of all owners.
+        See `Dataset`. The weights come from the party that holds the target. ``ids`` is None if ids
+        were compared as hashes. Default feature names are renumbered across all parties.
     alignment : DataFrame
-        One row for each owner: ``rows`` in the store, ``matched``, ``dropped`` (the id is missing
-        at another owner) and ``reordered`` (the order differs from that of the target's owner).
+        One row per party, with the columns ``rows`` (in its store), ``matched``, ``dropped``
+        (another party lacks the id) and ``reordered`` (its order differs from the target party's).
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     bank, shop = f"{folder}/bank.zarr", f"{folder}/shop.zarr"
+    ...     _ = dml.write_dataset(bank, np.ones((3, 2)), np.array([0, 1, 1]), ids=[1, 2, 3])
+    ...     _ = dml.write_dataset(shop, np.ones((3, 1)), None, ids=[3, 1, 4])
+    ...     joined = dml.open_dataset([bank, shop], join="id")
+    ...     ids = joined.ids.compute()
+    >>> ids.tolist()
+    [1, 3]
+    >>> joined.shape
+    (2, 3)
+    >>> [party.name for party in joined.owners]
+    ['bank', 'shop']
     """
 
-    owners: tuple[Owner, ...]
+    owners: tuple[Party, ...]
     parts: tuple[da.Array, ...]
     alignment: pd.DataFrame
 
     @property
     def layout(self) -> Layout:
-        """Vertical if there is one block of rows, else hybrid."""
+        """The layout, which is "vertical" if there is a single row chunk and otherwise "hybrid"."""
         return "vertical" if self.grid.shape[0] == 1 else "hybrid"
 
     @property
-    def of_target(self) -> Owner:
-        """The owner of the target."""
-        return next(owner for owner in self.owners if owner.holds_target)
+    def target_party(self) -> Party:
+        """The party that holds the target."""
+        return next(party for party in self.owners if party.holds_target)
 
     def __repr__(self) -> str:
         shape, blocks, target = self._facts().values()
-        owners = ", ".join(repr(owner.name) for owner in self.owners)
+        owners = ", ".join(repr(party.name) for party in self.owners)
         return f"<OwnedDataset of {owners}: {shape}, {blocks}, target {target}>"
 
     def _facts(self) -> dict[str, str]:
@@ -107,30 +133,30 @@ class OwnedDataset(DatasetView):
         return {
             "shape": f"{self.n_rows:,} rows x {widths} columns",
             "blocks": f"{self.layout} {down} x {across} blocks",
-            "target": f"{self.of_target.dataset.described_target} of {self.of_target.name!r}",
+            "target": f"{self.target_party.dataset.described_target} of {self.target_party.name!r}",
         }
 
     def _repr_html_(self) -> str:
         import pandas as pd
 
-        spans = (owner.columns for owner in self.owners)
+        spans = (party.columns for party in self.owners)
         owners = self.alignment.assign(
             columns=[f"{start:,} to {stop - 1:,}" for start, stop in spans],
-            workers=["its own alone" if owner.is_pinned else "any" for owner in self.owners],
-            store=[owner.dataset.url for owner in self.owners],
+            workers=["its own only" if party.is_pinned else "any" for party in self.owners],
+            store=[party.dataset.url for party in self.owners],
         )
         with pd.option_context("display.max_colwidth", None):
             return as_html(self._facts(), self.X, owners.to_html())
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:
-        stores = [(owner.name, owner.dataset) for owner in self.owners]
-        return "dask_dml.OwnedDataset", stores, self.of_target.name, self.ids is None
+        stores = [(party.name, party.dataset) for party in self.owners]
+        return "dask_dml.OwnedDataset", stores, self.target_party.name, self.ids is None
 
 
 class TransformedRows(da.Array):
-    """Transformed rows of parties, marked so that the next pipeline step keeps them in place.
+    """Transformed federated data, tagged so that the next pipeline step keeps it with its parties.
 
-    ``joined`` is the `JoinedRows` that has these features.
+    ``joined`` is the `JoinedRows` whose features are this array.
     """
 
     joined: DatasetView
@@ -141,6 +167,6 @@ def require_target(dataset: Dataset | DatasetView) -> da.Array:
     if dataset.y is None:
         raise DataError(
             f"{dataset.url} has features and ids and no target: open it together with the store of "
-            "the target's owner, open_dataset([store, other], join='id')"
+            "the party that holds the target, open_dataset([store, other], join='id')"
         )
     return dataset.y

@@ -1,7 +1,7 @@
-"""Joining the stores of several owners: their columns by the ids of the rows, or their rows.
+"""Join the stores of several parties, either column-wise by row id or by concatenating rows.
 
-A `Site` reads the data of each owner where that is allowed: in this process, or on workers of the
-owner.
+A `PartyReader` reads each party's data where that is permitted: in this process, or on the party's
+own workers.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import DatasetView, choose_row_chunks, select_rows
 from dask_dml._data.parties.federated_dataset import (
-    MARKS,
+    NAME_SEPARATORS,
     OwnedDataset,
-    Owner,
+    Party,
     TransformedRows,
     require_target,
 )
-from dask_dml._data.zarr.locations import find_place, options_of
+from dask_dml._data.zarr.locations import options_of, resolve_location
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
-    import pandas as pd  # late, since workers import this module: it takes 65 MB
+    import pandas as pd  # Deferred, because workers import this module and pandas takes 65 MB.
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
@@ -42,57 +42,64 @@ HASH_BYTES = 16
 
 
 @dataclass(eq=False)
-class Site:
-    """Reads the data of all owners in this process; subclasses read it elsewhere.
+class PartyReader:
+    """Reads the data of all parties in this process; subclasses read it on workers.
 
-    ``is_pinned`` says whether the owners were named, so that only their workers may read the data.
+    ``is_pinned`` is True if the user named the parties, so that only their workers may read the
+    data.
     """
 
     is_pinned: bool
 
-    def open(self, owner: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
-        """Open the store of an owner, and check that all its processes can read it."""
+    def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
+        """Open a party's store, and check that all of the party's processes can read it."""
         return open_dataset(store, storage_options)
 
-    def run(self, owner: str, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Call a function in one of the owner's processes."""
+    def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
+        """Call a function in one of the party's processes."""
         return function(*arguments)
 
-    def pin(self, owner: str, array: da.Array) -> da.Array:
-        """Return the array with its blocks bound to the owner's processes."""
+    def pin(self, party: str, array: da.Array) -> da.Array:
+        """Return the array with its blocks restricted to the party's processes."""
         return array
 
 
-def name_owners(
+def default_party_names(
     stores: Sequence[Any], storage_options: Mapping[str, Any] | None = None
 ) -> list[str]:
-    """Name owners after the last parts of their stores' places, and number equal names."""
+    """Name each party after the last path component of its store, numbering any duplicates."""
     names: list[str] = []
     for store in stores:
-        name = find_place(store, options_of(store, storage_options)).name.removesuffix(".zarr")
+        name = resolve_location(store, options_of(store, storage_options)).name.removesuffix(
+            ".zarr"
+        )
         numbered = (f"{name}-{number}" for number in count(2))
         names.append(name if name not in names else next(n for n in numbered if n not in names))
     return names
 
 
-def check_owner_names(names: Sequence[str], n_stores: int) -> None:
-    """Raise IncompatibleError unless each store has a name by which its workers can be found.
+def check_party_names(names: Sequence[str], n_stores: int) -> None:
+    """Raise IncompatibleError unless each store has a name that identifies its party's workers.
 
-    Names must be unique and not empty. "a" and "a-b" do not go together, since a worker named "a-b"
-    would belong to both.
+    Names must be unique and non-empty. "a" and "a-b" conflict, because a worker named "a-b" would
+    belong to both parties.
     """
     if isinstance(names, str) or len(names) != n_stores:
-        found = repr(names) if isinstance(names, str) else f"{len(names)} names"
+        given = repr(names) if isinstance(names, str) else f"{len(names)} names"
         raise IncompatibleError(
             f"owners must have a name for each of the {n_stores} stores, in their order, found "
-            f"{found}"
+            f"{given}"
         )
     for name in names:
         if not isinstance(name, str) or not name:
             raise IncompatibleError(f"owners must be names, found {name!r}")
         if list(names).count(name) > 1:
             raise IncompatibleError(f"owners must have different names, found {name!r} twice")
-        longer = [n for n in names if str(n).startswith(tuple(name + mark for mark in MARKS))]
+        longer = [
+            n
+            for n in names
+            if str(n).startswith(tuple(name + separator for separator in NAME_SEPARATORS))
+        ]
         if longer:
             raise IncompatibleError(
                 f"owners {name!r} and {longer[0]!r} cannot be told apart by the names of their "
@@ -104,48 +111,50 @@ def join_stores(
     stores: Mapping[str, Any],
     key: bytes | str | None,
     target: str | None,
-    site: Site,
+    reader: PartyReader,
     storage_options: Mapping[str, Any] | None = None,
 ) -> OwnedDataset:
-    """Open the stores of several owners as one dataset; see `dask_dml.open_dataset`.
+    """Join the columns of several parties' stores by row id; see `dask_dml.open_dataset`.
 
-    ``stores`` has the store of each owner by name. Without a ``key``, ids are compared themselves
-    and not as hashes. Without a ``target``, all owners who have one must agree on it, and the first
-    of them is used.
+    ``stores`` maps party names to stores. Without a ``key``, ids are compared directly rather than
+    as hashes. Without a ``target``, all parties that have a target must agree on its values, and
+    the first of them provides it.
     """
     secret = key.encode() if isinstance(key, str) else key
     if secret is not None and not (isinstance(secret, bytes) and 1 <= len(secret) <= 64):
         raise DataError(
-            "key must be text or bytes, from 1 to 64 of them: choose a secret that all owners share"
+            "key must be text or bytes, from 1 to 64 of them: choose a secret that all "
+            "parties share"
         )
     if target is not None and target not in stores:
         raise IncompatibleError(
-            f"target={target!r} is none of the owners: use one of {', '.join(map(repr, stores))}"
+            f"target={target!r} is not one of the parties: use one of "
+            f"{', '.join(map(repr, stores))}"
         )
     datasets = {
-        name: site.open(name, store, options_of(store, storage_options))
+        name: reader.open(name, store, options_of(store, storage_options))
         for name, store in stores.items()
     }
     ids = _require_ids(datasets)
     names = _join_feature_names(datasets)
-    with_target = _find_targets(datasets, target)
+    with_target = _select_target_parties(datasets, target)
     first = with_target[0]
-    read = {name: site.run(name, read_ids, values, secret) for name, values in ids.items()}
+    read = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
     rows = align(read, first)
-    n_usual = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
-    row_chunks = choose_row_chunks(rows[first], datasets[first].grid.row_chunks, n_usual)
+    target_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
+    row_chunks = choose_row_chunks(rows[first], datasets[first].grid.row_chunks, target_size)
     if len(with_target) > 1:
         digests = {
-            name: site.run(name, target_digests, datasets[name].y, rows[name], row_chunks)
+            name: reader.run(name, target_digests, datasets[name].y, rows[name], row_chunks)
             for name in with_target
         }
         _check_agreement(digests, datasets)
     for name, dataset in datasets.items():
         if name != first and dataset.sample_weight is not None:
-            logger.warning("sample weights of %r do not count: those of %r do", name, first)
+            logger.warning("sample weights of %r are ignored: those of %r are used", name, first)
 
     selected = [select_rows(dataset, rows[n], row_chunks) for n, dataset in datasets.items()]
-    of_target = selected[[*datasets].index(first)]
+    target_rows = selected[[*datasets].index(first)]
     widths = [dataset.n_columns for dataset in datasets.values()]
     edges = np.cumsum([0, *widths]).tolist()
     parts = tuple(each.X for each in selected)
@@ -153,38 +162,38 @@ def join_stores(
     return OwnedDataset(
         X=da.concatenate(parts, axis=1),
         owners=tuple(
-            Owner(name, dataset, columns, name == first, site.is_pinned)
+            Party(name, dataset, columns, name == first, reader.is_pinned)
             for (name, dataset), columns in zip(datasets.items(), pairwise(edges), strict=True)
         ),
         parts=parts,
-        y=require_target(of_target),
-        sample_weight=of_target.sample_weight,
-        ids=None if secret is not None else of_target.ids,
+        y=require_target(target_rows),
+        sample_weight=target_rows.sample_weight,
+        ids=None if secret is not None else target_rows.ids,
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
         feature_names=names,
-        target=of_target.target,
-        classes=of_target.classes,
+        target=target_rows.target,
+        classes=target_rows.classes,
         url=", ".join(dataset.url for dataset in datasets.values()),
         alignment=_count_matches(datasets, rows),
     )
 
 
 def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
-    """Return the ids of each owner; refuse those that are missing or cannot be compared."""
+    """Return each party's ids. Raises DataError if a party has none, or if their types differ."""
     ids, kinds = {}, {}
     for name, dataset in datasets.items():
         if dataset.ids is None:
             raise DataError(
-                f"owner {name!r} has no ids in {dataset.url}, by which its rows could be matched: "
+                f"party {name!r} has no ids in {dataset.url}, by which its rows could be matched: "
                 "write it with ids, write_dataset(..., ids=...) or ingest(..., ids='column')"
             )
         ids[name] = dataset.ids
         kinds[name] = "integers" if dataset.ids.dtype.kind in "iu" else "strings"
     if len(set(kinds.values())) > 1:
-        found = ", ".join(f"those of {name!r} are {kind}" for name, kind in kinds.items())
+        details = ", ".join(f"those of {name!r} are {kind}" for name, kind in kinds.items())
         raise DataError(
-            f"ids of owners cannot be compared: {found}. Write the stores with ids of one kind"
+            f"ids of parties cannot be compared: {details}. Write the stores with ids of one kind"
         )
     return ids
 
@@ -192,7 +201,7 @@ def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
 def _count_matches(
     datasets: Mapping[str, Dataset], rows: Mapping[str, NDArray[np.int64]]
 ) -> pd.DataFrame:
-    """Return the table `OwnedDataset.alignment`, and log how many rows the joined dataset lacks."""
+    """Build the table `OwnedDataset.alignment`, and log how many rows the join dropped."""
     import pandas as pd
 
     table = pd.DataFrame(index=pd.Index(datasets, name="owner"))
@@ -205,46 +214,46 @@ def _count_matches(
         counts = ", ".join(
             f"{row.dropped:,} of {row.rows:,} rows of {name!r}" for name, row in dropped.iterrows()
         )
-        logger.warning("left out, since their ids are missing at another owner: %s", counts)
+        logger.warning("left out, since their ids are missing at another party: %s", counts)
     return table
 
 
 def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
-    """Return the names of all columns; two owners cannot have the same one."""
+    """Return the column names of all parties. Raises DataError if two parties share a name."""
     joined: list[str] = []
-    owner_of: dict[str, str] = {}
+    party_of: dict[str, str] = {}
     for name, dataset in datasets.items():
         own = dataset.feature_names
         if own == default_names(dataset.n_columns):
             own = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
-        twice = [column for column in own if column in owner_of]
+        twice = [column for column in own if column in party_of]
         if twice:
             shown = ", ".join(map(repr, twice[:5])) + (", ..." if len(twice) > 5 else "")
             raise DataError(
-                f"owners {owner_of[twice[0]]!r} and {name!r} both have a column {shown}: write one "
-                "of their stores with other feature_names, or without these columns"
+                f"parties {party_of[twice[0]]!r} and {name!r} both have a column {shown}: write "
+                "one of their stores with other feature_names, or without these columns"
             )
-        owner_of.update(dict.fromkeys(own, name))
+        party_of.update(dict.fromkeys(own, name))
         joined += own
     return joined
 
 
-def _find_targets(datasets: Mapping[str, Dataset], asked: str | None) -> list[str]:
-    """Return the owner that was asked for, or all owners with a target."""
-    found = [name for name, dataset in datasets.items() if dataset.y is not None]
-    if not found:
+def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | None) -> list[str]:
+    """Return the requested party, or all parties that have a target if none was requested."""
+    with_target = [name for name, dataset in datasets.items() if dataset.y is not None]
+    if not with_target:
         raise DataError(
             f"none of {', '.join(map(repr, datasets))} has a target: one of the stores has to be "
             "written with y"
         )
-    if asked is None:
-        return found
-    if asked not in found:
+    if requested is None:
+        return with_target
+    if requested not in with_target:
         raise DataError(
-            f"target={asked!r} has no target in {datasets[asked].url}: use one of the owners with "
-            f"a target, {', '.join(map(repr, found))}"
+            f"target={requested!r} has no target in {datasets[requested].url}: use one of the "
+            f"parties with a target, {', '.join(map(repr, with_target))}"
         )
-    return [asked]
+    return [requested]
 
 
 def _check_agreement(digests: Mapping[str, Sequence[str]], datasets: Mapping[str, Dataset]) -> None:
@@ -254,21 +263,21 @@ def _check_agreement(digests: Mapping[str, Sequence[str]], datasets: Mapping[str
         differ = [i for i, (one, another) in enumerate(pairs) if one != another]
         if differ:
             raise DataError(
-                f"owners {first!r} and {other!r} disagree on the target, "
+                f"parties {first!r} and {other!r} disagree on the target, "
                 f"{datasets[first].target or 'y'!r} and {datasets[other].target or 'y'!r}: their "
                 f"values at the same ids differ in {len(differ):,} of {len(digests[first]):,} "
-                f"blocks of rows, first in block {differ[0]}. Say whose counts, "
+                f"blocks of rows, first in block {differ[0]}. Choose which one to use, "
                 f"target={first!r} or target={other!r}"
             )
 
 
 def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.int64]]:
-    """Match rows by id, in the order of one owner: an inner join.
+    """Match rows by id with an inner join, keeping the row order of the party ``first``.
 
-    ``ids`` has the ids of each owner: all integers, all strings, or all hashes from `keyed_hashes`.
-    The result has the numbers of each owner's matched rows. Rows at the same position have the same
-    id, and the numbers of the owner ``first`` ascend. DataError refuses an id that an owner has
-    twice, and ids that have no match.
+    ``ids`` holds each party's ids: all integers, all strings, or all hashes from `keyed_hashes`.
+    The result holds the indices of each party's matched rows. Entries at the same position refer to
+    the same id, and the indices of the party ``first`` are ascending. Raises DataError if a party
+    has a duplicate id, or if no id is common to all parties.
 
     Examples
     --------
@@ -279,42 +288,43 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
     """
     known = {name: _index_ids(name, values) for name, values in ids.items()}
     rows = {name: index.get_indexer(known[first]) for name, index in known.items()}
-    is_common = np.all([at >= 0 for at in rows.values()], axis=0)
+    is_common = np.all([indices >= 0 for indices in rows.values()], axis=0)
     if not is_common.any():
-        found = ", ".join(
-            f"{name!r} has {(at >= 0).sum():,} of them among {len(ids[name]):,}"
-            for name, at in rows.items()
+        details = ", ".join(
+            f"{name!r} has {(indices >= 0).sum():,} of them among {len(ids[name]):,}"
+            for name, indices in rows.items()
             if name != first
         )
         raise DataError(
-            f"no id is with all owners: {first!r} has {len(ids[first]):,} ids, {found}. Give ids "
-            "that mean the same rows at all owners, and the same key if they are hashed"
+            f"no id is common to all parties: {first!r} has {len(ids[first]):,} ids, {details}. "
+            "Give ids that identify the same rows at all parties, and the same key if they are "
+            "hashed"
         )
-    return {name: at[is_common] for name, at in rows.items()}
+    return {name: indices[is_common] for name, indices in rows.items()}
 
 
 def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
-    """Return the ids of an owner as an index; refuse repeated ones."""
+    """Return a party's ids as a pandas Index. Raises DataError for duplicates."""
     import pandas as pd
 
     index: pd.Index[Any] = pd.Index(ids, dtype=None if ids.dtype.kind in "iu" else object)
     if index.is_unique:
         return index
-    again = index[index.duplicated()].unique().tolist()
-    rows = np.flatnonzero(index == again[0]).tolist()
-    shown = again[0].hex() if isinstance(again[0], bytes) else repr(again[0])
+    duplicates = index[index.duplicated()].unique().tolist()
+    rows = np.flatnonzero(index == duplicates[0]).tolist()
+    shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
     raise DataError(
-        f"owner {name!r} has {len(again):,} ids more than once: {shown} is there {len(rows)} "
+        f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
         f"times, in rows {', '.join(map(str, rows[:3]))}{', ...' if len(rows) > 3 else ''}. An id "
-        "names one row: drop the others, or make one of them"
+        "identifies one row: drop the duplicates, or merge them"
     )
 
 
 def keyed_hashes(ids: NDArray[Any], key: bytes) -> NDArray[np.bytes_]:
-    """Return BLAKE2b hashes of ids (RFC 7693), of 16 bytes each.
+    """Return the keyed 16-byte BLAKE2b hash (RFC 7693) of each id.
 
-    Without the key they show only which ids are equal. Integers are hashed by their digits, so
-    their type does not matter.
+    Without the key, the hashes reveal only which ids are equal. Integers are hashed as decimal
+    strings, so their dtype does not matter.
     """
     blake2b = hashlib.blake2b
     hashes = (
@@ -325,7 +335,7 @@ def keyed_hashes(ids: NDArray[Any], key: bytes) -> NDArray[np.bytes_]:
 
 
 def read_ids(ids: da.Array, key: bytes | None) -> NDArray[Any]:
-    """Read the ids of an owner, shape (n,); with a key, return their hashes."""
+    """Read a party's ids, of shape (n,). If a key is given, return their hashes instead."""
     plain: NDArray[Any] = ids.compute(scheduler="synchronous")
     return plain if key is None else keyed_hashes(plain, key)
 
@@ -334,7 +344,7 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
     """Return a BLAKE2b digest of the values of y in each chunk of the given rows."""
     y = y.compute(scheduler="synchronous")[rows]
     if y.dtype.kind in "biuf":
-        y = y.astype(np.float64) + 0.0  # -0.0 becomes 0.0, which equals it
+        y = y.astype(np.float64) + 0.0  # Adding 0.0 turns -0.0 into 0.0, so both hash alike.
     return [
         hashlib.blake2b(repr(part.tolist()).encode()).hexdigest()
         for part in np.split(y, np.cumsum(row_chunks)[:-1])
@@ -343,48 +353,63 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
 
 @dataclass(frozen=True, repr=False, eq=False)
 class JoinedRows(DatasetView):
-    """A dataset whose rows are in several stores, one after the other.
+    """A horizontally partitioned dataset, which concatenates the rows of several stores.
 
-    `dask_dml.open_dataset([store_a, store_b, ...], join="rows")` returns one. It has the columns
-    of the first store, in their order. Computing ``X``, ``y``, ``sample_weight`` or ``ids`` takes
-    rows away from their owners.
+    It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
+    in the order of the first store. Computing ``X``, ``y``, ``sample_weight`` or ``ids`` moves rows
+    off the parties' workers.
 
     Attributes
     ----------
-    owners : tuple of Owner
-        Owners in the order of their rows.
+    owners : tuple of Party
+        The parties, in the order of their rows.
     X, y, sample_weight, ids, layout, grid, feature_names, target, classes
-        See `Dataset`. None if a store has none.
+        See `Dataset`. An optional attribute is None if any store lacks it.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     north, south = f"{folder}/north.zarr", f"{folder}/south.zarr"
+    ...     _ = dml.write_dataset(north, np.ones((3, 2)), np.array([0, 1, 1]))
+    ...     _ = dml.write_dataset(south, np.ones((2, 2)), np.array([1, 0]))
+    ...     joined = dml.open_dataset([north, south], join="rows")
+    >>> joined.shape
+    (5, 2)
+    >>> [party.name for party in joined.owners]
+    ['north', 'south']
     """
 
-    owners: tuple[Owner, ...]
+    owners: tuple[Party, ...]
     layout: Layout = "horizontal"
 
     @property
-    def block_owners(self) -> tuple[str, ...]:
-        """The owner of each block of rows; empty if all workers may read all rows."""
+    def block_parties(self) -> tuple[str, ...]:
+        """The party that owns each block of rows; empty if any worker may read any row."""
         if not self.is_pinned:
             return ()
         return tuple(o.name for o in self.owners for _ in o.dataset.grid.row_chunks)
 
     @property
     def is_pinned(self) -> bool:
-        """Whether rows stay with the workers of their owners."""
-        return any(owner.is_pinned for owner in self.owners)
+        """Whether each party's rows must stay on its own workers."""
+        return any(party.is_pinned for party in self.owners)
 
-    def keep_with_owners(self, site: Site, blocks: da.Array) -> da.Array:
-        """Compute an array on the workers of the owners of its rows, and keep it there.
+    def pin_to_parties(self, reader: PartyReader, blocks: da.Array) -> da.Array:
+        """Compute each chunk of an array on its own party's workers, and keep it there.
 
-        The array has one chunk for each block of the grid.
+        The array must have one chunk per block of the grid.
         """
-        edges = np.cumsum([0, *(len(owner.dataset.grid.row_chunks) for owner in self.owners)])
+        edges = np.cumsum([0, *(len(party.dataset.grid.row_chunks) for party in self.owners)])
         pairs = zip(self.owners, pairwise(edges.tolist()), strict=True)
-        parts = [site.pin(owner.name, blocks.blocks[slice(*rows)]) for owner, rows in pairs]
+        parts = [reader.pin(party.name, blocks.blocks[slice(*rows)]) for party, rows in pairs]
         kept: da.Array = da.concatenate(parts)
         return kept
 
     def with_features(self, X: da.Array) -> TransformedRows:
-        """Mark dense features, which were computed from these rows, as the same parties' rows."""
+        """Tag dense features computed from these rows as belonging to the same parties."""
         marked = TransformedRows(X.dask, X.name, X.chunks, meta=X._meta)
         row_chunks, n_columns = self.grid.row_chunks, X.shape[1]
         marked.joined = replace(
@@ -408,28 +433,28 @@ class JoinedRows(DatasetView):
 
 
 def join_rows(
-    stores: Mapping[str, Any], site: Site, storage_options: Mapping[str, Any] | None = None
+    stores: Mapping[str, Any], reader: PartyReader, storage_options: Mapping[str, Any] | None = None
 ) -> JoinedRows:
-    """Open several stores as one dataset with the rows of all; see `dask_dml.open_dataset`.
+    """Concatenate the rows of several stores into one dataset; see `dask_dml.open_dataset`.
 
-    ``stores`` has the store of each owner by name.
+    ``stores`` maps party names to stores.
     """
-    owners = []
+    parties = []
     for name, store in stores.items():
-        dataset = site.open(name, store, options_of(store, storage_options))
+        dataset = reader.open(name, store, options_of(store, storage_options))
         columns = (0, dataset.n_columns)
-        owners.append(Owner(name, dataset, columns, dataset.y is not None, site.is_pinned))
-    first, *others = owners
+        parties.append(Party(name, dataset, columns, dataset.y is not None, reader.is_pinned))
+    first, *others = parties
     for other in others:
         _check_columns(first, other)
         theirs = _describe(other.dataset)
         for what, expected in _describe(first.dataset).items():
             if theirs[what] != expected:
                 raise DataError(
-                    f"{what} of {first.name!r} and {other.name!r} do not go together, {expected} "
+                    f"{what} of {first.name!r} and {other.name!r} are incompatible, {expected} "
                     f"and {theirs[what]}: write both stores alike, with or without sample_weight"
                 )
-    datasets = [owner.dataset for owner in owners]
+    datasets = [party.dataset for party in parties]
     names = datasets[0].feature_names
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
     classes = [dataset.classes for dataset in datasets if dataset.classes is not None]
@@ -444,16 +469,16 @@ def join_rows(
         target=datasets[0].target,
         classes=np.unique(np.concatenate(classes)) if len(classes) == len(datasets) else None,
         url=", ".join(dataset.url for dataset in datasets),
-        owners=tuple(owners),
+        owners=tuple(parties),
     )
 
 
 def _select_columns(dataset: Dataset, names: list[str]) -> da.Array:
-    """Return the features of one store, in the order of these names."""
+    """Return the features of one store, with the columns in the order of ``names``."""
     X: da.Array = dataset.X.rechunk({1: -1})
     if dataset.feature_names != names:
-        at = {name: j for j, name in enumerate(dataset.feature_names)}
-        X = X[:, [at[name] for name in names]]
+        index_of = {name: j for j, name in enumerate(dataset.feature_names)}
+        X = X[:, [index_of[name] for name in names]]
     return X
 
 
@@ -462,11 +487,11 @@ def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
     return None if any(column is None for column in columns) else da.concatenate(columns)
 
 
-def _check_columns(first: Owner, other: Owner) -> None:
+def _check_columns(first: Party, other: Party) -> None:
     names, others = first.dataset.feature_names, other.dataset.feature_names
     for has, lacks in ((first, other), (other, first)):
-        there = set(lacks.dataset.feature_names)
-        missing = [name for name in has.dataset.feature_names if name not in there]
+        available = set(lacks.dataset.feature_names)
+        missing = [name for name in has.dataset.feature_names if name not in available]
         if missing:
             shown = ", ".join(map(repr, missing[:5])) + (", ..." if len(missing) > 5 else "")
             raise DataError(
@@ -482,7 +507,7 @@ def _check_columns(first: Owner, other: Owner) -> None:
 
 
 def _describe(dataset: Dataset) -> dict[str, str]:
-    """Describe what has to be alike in all stores."""
+    """Describe the properties that must match across all stores."""
     target = "none"
     if dataset.y is not None:
         kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"

@@ -1,18 +1,19 @@
-"""Writes a new store beside the old one, and replaces the old one when the new one is complete.
+"""Write stores atomically, so that an old store is replaced only when the new one is complete.
 
-A store is first written as a draft, which does not open:
+A store is first written as a *staging copy*, which readers cannot open:
 
-- The draft of a local folder is a hidden folder beside it. If the place is free, the draft is
-  renamed. Otherwise it is moved into the old store as a group ``version-...``.
-- Object stores cannot rename, so their drafts are such groups from the beginning.
+- For a local folder, the staging copy is a hidden sibling folder. If the destination does not
+  exist, the copy is renamed to it. Otherwise it is moved into the old store as a group
+  ``version-...``.
+- Object stores cannot rename, so their staging copies are such groups from the start.
 
-The root's manifest is one file or object. The new store replaces the old one when a manifest that
-names the new group replaces the old manifest. A writer that is stopped earlier leaves the old
-store, and one that is stopped later the new one. Groups that the manifest does not name are removed
-last.
+The root manifest is a single file or object. The commit point is the moment when it is replaced by
+a manifest that points to the new group. A writer that is interrupted before that point leaves the
+old store intact, and one that is interrupted after it leaves the new store. Groups that the
+manifest does not refer to are removed last.
 
-The manifest of a draft names the process that writes it. If that process has ended, the next writer
-of the same store removes the draft.
+The manifest of a staging copy identifies the process that is writing it. If that process has died,
+the next writer of the same store removes the copy.
 """
 
 from __future__ import annotations
@@ -37,21 +38,21 @@ from numpy.typing import NDArray
 
 from dask_dml._data.zarr.locations import (
     METADATA_FILES,
-    Place,
-    find_place,
+    StoreLocation,
     is_version,
     list_names,
     remove,
+    resolve_location,
 )
 from dask_dml._data.zarr.store import (
     FORMAT,
     Group,
     ZarrArray,
     check_free,
+    mark_complete,
     read_manifest,
     read_store,
     read_whole,
-    seal,
     write_manifest,
     write_whole,
 )
@@ -59,13 +60,13 @@ from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError
 
 logger = logging.getLogger(__name__)
 
-# Name of a draft beside a folder, made of the folder's name and an identifier.
-_BESIDE = re.compile(r"\.(.+)\.([0-9a-f]{32})\.partial")
-# Drafts of other machines are removed at this age, since nobody knows whether their writers run.
-_FORGOTTEN_S = 7 * 24 * 3600.0
-# A process's start time seems to move when the machine's clock is set, by less than this.
+# The name of a local staging copy consists of the destination folder's name and an identifier.
+_STAGING_NAME = re.compile(r"\.(.+)\.([0-9a-f]{32})\.partial")
+# Staging copies from other machines are removed at this age, as we cannot check on their writers.
+_ABANDONED_AFTER_S = 7 * 24 * 3600.0
+# Clock adjustments shift the apparent start time of a process, but by less than this tolerance.
 _CLOCK_STEP_S = 600.0
-# Drafts that this process is writing now. It may also have left others that it failed to remove.
+# The staging copies that this process is writing now, unlike any that it failed to remove earlier.
 _WRITING: set[str] = set()
 
 
@@ -76,46 +77,48 @@ def save_arrays(
     overwrite: bool = False,
     storage_options: Mapping[str, Any] | None = None,
 ) -> None:
-    """Write named arrays and JSON attributes to a Zarr group; see `write_dataset` for the store.
+    """Write named arrays and JSON attributes to a Zarr group; see `write_dataset` for ``store``.
 
-    Arrays hold numbers, booleans or strings, in any shape; DataError refuses others.
+    The arrays may have any shape. Raises DataError unless they hold numbers, booleans or strings.
     """
-    place = find_place(store, storage_options)
+    location = resolve_location(store, storage_options)
     plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
-    with draft(place, overwrite, "model") as group:
+    with staged_write(location, overwrite, "model") as group:
         for name, values in plain.items():
-            # Programs in other languages read models without a library for Blosc.
+            # Models are uncompressed so that other languages can read them without Blosc.
             write_whole(group, name, values, compress=False)
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
         sums = {name: _checksum(values) for name, values in plain.items()}
-        seal(group, "model", plain, {"dtypes": dtypes, "sums": sums, "attributes": attributes})
+        mark_complete(
+            group, "model", plain, {"dtypes": dtypes, "sums": sums, "attributes": attributes}
+        )
 
 
 def load_arrays(
     store: Any, storage_options: Mapping[str, Any] | None = None
 ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
-    """Read the arrays, with the saved dtypes and bits, and the attributes of `save_arrays`.
+    """Read the arrays and attributes that `save_arrays` wrote, with identical dtypes and values.
 
-    StoreFormatError says that there is no such store, or it is not complete.
+    Raises StoreFormatError if the store does not exist or is incomplete.
     """
-    place = find_place(store, storage_options)
+    location = resolve_location(store, storage_options)
 
     def read(
         arrays: dict[str, ZarrArray], manifest: dict[str, Any]
     ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
-        found = {}
+        loaded = {}
         for name, dtype in manifest["dtypes"].items():
             values = read_whole(arrays[name])
-            # The checksum of a chunk does not tell in which array it belongs.
+            # Per-chunk checksums cannot detect chunks that were swapped between arrays.
             if _checksum(values) != manifest["sums"][name]:
                 raise CorruptChunkError(
-                    f"{place.url}: array {name!r} has other values than when it was written, such "
-                    "as those of another array. Restore it from a copy, or write it again"
+                    f"{location.url}: array {name!r} has other values than when it was written, "
+                    "such as those of another array. Restore it from a copy, or write it again"
                 )
-            found[name] = values.astype(np.dtype(dtype))
-        return found, manifest["attributes"]
+            loaded[name] = values.astype(np.dtype(dtype))
+        return loaded, manifest["attributes"]
 
-    return read_store(place, "model", read)
+    return read_store(location, "model", read)
 
 
 def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
@@ -134,79 +137,83 @@ def _checksum(values: NDArray[Any]) -> int:
 
 
 @contextmanager
-def draft(
-    place: Place, overwrite: bool, kind: str = "dataset", job: dict[str, Any] | None = None
+def staged_write(
+    location: StoreLocation,
+    overwrite: bool,
+    kind: str = "dataset",
+    job: dict[str, Any] | None = None,
 ) -> Iterator[Group]:
-    """Yield an empty group, which becomes the store when the block ends without an error.
+    """Yield an empty group that becomes the store if the ``with`` block finishes without error.
 
-    The block has to `seal` the group. With ``overwrite`` it replaces the store that is there, and
-    any unfinished draft of another job. A store of another ``kind``, "dataset" or "model", is not
-    replaced.
+    The block must call `mark_complete` on the group. With ``overwrite``, the group replaces an
+    existing store, as well as any unfinished staging copy from a different job. A store of a
+    different ``kind`` ("dataset" or "model") is never replaced.
 
-    ``job`` is everything that the written data depends on, as JSON. With a job, the draft is kept
-    if the block fails, and a later call with the same job gets it, partly or completely written.
+    ``job`` is a JSON description of everything that the written data depends on. If it is given,
+    the staging copy survives a failure, and a later call with the same job resumes it, whether it
+    was partly or completely written.
 
-    StoreExistsError says that something is there and ``overwrite`` is False, or it is not a Zarr
-    store.
+    Raises StoreExistsError if the destination exists and ``overwrite`` is False, or if it is not a
+    Zarr store.
     """
-    begun = None if job is None else _find_stopped(place, job, overwrite)
-    check_free(place, overwrite, kind, () if begun is None else (begun.place.name,))
-    if begun is None:
+    staging = None if job is None else _get_resumable_copy(location, job, overwrite)
+    check_free(location, overwrite, kind, () if staging is None else (staging.location.name,))
+    if staging is None:
         uid = uuid.uuid4().hex
-        at = place.at(f"version-{uid}")
-        if place.folder is not None:
-            folder = place.folder.resolve()
-            at = find_place(folder.with_name(f".{folder.name}.{uid}.partial"))
-        begun = Draft(at, {"format": FORMAT, "state": "writing", "uid": uid})
+        staging_location = location.at(f"version-{uid}")
+        if location.folder is not None:
+            folder = location.folder.resolve()
+            staging_location = resolve_location(folder.with_name(f".{folder.name}.{uid}.partial"))
+        staging = StagingCopy(staging_location, {"format": FORMAT, "state": "writing", "uid": uid})
         if job is not None:
-            begun.manifest["job"] = job
-    uid = begun.manifest["uid"]
+            staging.manifest["job"] = job
+    uid = staging.manifest["uid"]
     _WRITING.add(uid)
     try:
         try:
-            write_manifest(begun.place.store, begun.manifest | {"writer": _this_process()})
-            yield zarr.open_group(begun.place.store, mode="r+", zarr_format=3)
-            written = _move_into_place(place, begun.place, overwrite)
+            write_manifest(staging.location.store, staging.manifest | {"writer": _this_process()})
+            yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
+            written = _move_into_place(location, staging.location, overwrite)
         except BaseException:
-            # An error here would hide the first one, and the next writer cleans up anyway.
+            # An error during cleanup would mask the original one, and the next writer cleans up.
             with suppress(Exception):
                 if job is None:
-                    remove(begun.place)
+                    remove(staging.location)
                 else:
-                    _mark_stopped(begun.place)
+                    _mark_abandoned(staging.location)
             raise
-        replaced = None if written == place else _switch(place, written)
+        replaced = None if written == location else _commit_version(location, written)
     finally:
         _WRITING.discard(uid)
     try:
-        _clean_up(place, written, replaced)
+        _clean_up(location, written, replaced)
     except Exception as error:  # noqa: BLE001 - the store is complete in any case
         logger.warning(
-            "%s is complete, but what it replaces could not be removed: %s", place.url, error
+            "%s is complete, but what it replaces could not be removed: %s", location.url, error
         )
 
 
-def remove_stopped(place: Place) -> None:
-    """Remove the drafts in a folder of stores, except those that are still being written."""
-    for name in filter(_BESIDE.fullmatch, list_names(place)):
-        found = Draft(place.at(name), read_manifest(place.at(name)))
-        if not found.is_being_written:
-            remove(found.place)
+def remove_abandoned(location: StoreLocation) -> None:
+    """Remove abandoned staging copies from a folder that contains several stores."""
+    for name in filter(_STAGING_NAME.fullmatch, list_names(location)):
+        staging = StagingCopy(location.at(name), read_manifest(location.at(name)))
+        if not staging.is_being_written:
+            remove(staging.location)
 
 
 @dataclass(frozen=True)
-class Draft:
-    """A store that is being written, or whose writer was stopped.
+class StagingCopy:
+    """A store that is still being written, or whose writer was interrupted.
 
-    ``manifest`` is empty if the draft was removed and a late task has written to it again.
+    ``manifest`` is empty if the staging copy was removed and a straggling task then recreated it.
     """
 
-    place: Place
+    location: StoreLocation
     manifest: dict[str, Any]
 
     @property
     def is_being_written(self) -> bool:
-        """Whether its writer may still run."""
+        """Whether the writing process may still be running."""
         writer = self.manifest.get("writer")
         if writer is None:
             return False
@@ -215,95 +222,103 @@ class Draft:
         return is_running(writer, time.time())
 
 
-def _find_drafts(place: Place) -> list[Draft]:
-    """Find all groups that a store's manifest does not name: drafts and older versions."""
-    found = [place.at(name) for name in list_names(place) if is_version(name)]
-    if place.folder is not None:
-        folder = place.folder.resolve()
+def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
+    """List a store's staging copies and old versions: all groups its manifest does not refer to."""
+    candidates = [location.at(name) for name in list_names(location) if is_version(name)]
+    if location.folder is not None:
+        folder = location.folder.resolve()
         for path in folder.parent.glob(".*.partial"):
-            match = _BESIDE.fullmatch(path.name)
+            match = _STAGING_NAME.fullmatch(path.name)
             if match is not None and match[1] == folder.name:
-                found.append(find_place(path))
-    drafts = [Draft(each, read_manifest(each)) for each in found]
-    # The manifest is read last, since a draft may have become the store meanwhile.
-    current = read_manifest(place).get("version") if drafts else None
-    return [each for each in drafts if each.place.name != current]
+                candidates.append(resolve_location(path))
+    copies = [StagingCopy(each, read_manifest(each)) for each in candidates]
+    # We read the root manifest last, because a staging copy may have been committed meanwhile.
+    current = read_manifest(location).get("version") if copies else None
+    return [each for each in copies if each.location.name != current]
 
 
-def _find_stopped(place: Place, job: dict[str, Any], overwrite: bool) -> Draft | None:
-    """Return the draft of the same job, if its writer has ended."""
-    stopped = [found for found in _find_drafts(place) if not found.is_being_written]
-    for found in stopped:
-        if found.manifest.get("job") == job:
-            return found
-    for found in stopped:
-        if "job" in found.manifest and not overwrite:
+def _get_resumable_copy(
+    location: StoreLocation, job: dict[str, Any], overwrite: bool
+) -> StagingCopy | None:
+    """Return the staging copy of the same job whose writer is no longer running, if any."""
+    abandoned = [
+        staging for staging in _list_staging_copies(location) if not staging.is_being_written
+    ]
+    for staging in abandoned:
+        if staging.manifest.get("job") == job:
+            return staging
+    for staging in abandoned:
+        if "job" in staging.manifest and not overwrite:
             raise StoreExistsError(
-                f"{found.place.url} is unfinished, and was begun with other arguments or before "
-                "its source changed: pass overwrite=True to begin anew, or go on with those"
+                f"{staging.location.url} is unfinished, and was begun with other arguments or "
+                "before its source changed: pass overwrite=True to start over, or resume with the "
+                "original arguments"
             )
     return None
 
 
-def _move_into_place(place: Place, written: Place, overwrite: bool) -> Place:
-    """Rename a draft to its place or, if that is taken, move it into the old store."""
-    beside = None if is_version(written.name) else written.folder
-    if beside is not None:
-        assert place.folder is not None
-        folder = place.folder.resolve()
+def _move_into_place(
+    location: StoreLocation, written: StoreLocation, overwrite: bool
+) -> StoreLocation:
+    """Rename a staging copy to its destination or, if that exists, move it into the old store."""
+    sibling = None if is_version(written.name) else written.folder
+    if sibling is not None:
+        assert location.folder is not None
+        folder = location.folder.resolve()
         try:
-            beside.rename(folder)
+            sibling.rename(folder)
         except OSError:
             if not folder.exists():
                 raise
         else:
-            return place
-    if not overwrite and (beside is not None or read_manifest(place)):
+            return location
+    if not overwrite and (sibling is not None or read_manifest(location)):
         raise StoreExistsError(
-            f"{place.url} was written by someone else meanwhile: pass overwrite=True or choose "
+            f"{location.url} was written by someone else meanwhile: pass overwrite=True or choose "
             "another name"
         )
-    if beside is None:
+    if sibling is None:
         return written
     version = f"version-{read_manifest(written)['uid']}"
-    beside.rename(folder / version)
-    return place.at(version)
+    sibling.rename(folder / version)
+    return location.at(version)
 
 
-def _switch(place: Place, written: Place) -> str | None:
-    """Replace the version that a place's manifest names, and return the old one."""
+def _commit_version(location: StoreLocation, written: StoreLocation) -> str | None:
+    """Point the root manifest at the newly written version, and return the previous version."""
     manifest = read_manifest(written) | {"version": written.name}
-    replaced: str | None = read_manifest(place).get("version")
+    replaced: str | None = read_manifest(location).get("version")
     try:
-        write_manifest(place.store, manifest)
+        write_manifest(location.store, manifest)
     except BaseException:
-        # The manifest may be written none the less, so the next writer decides about the version.
+        # The write may have succeeded despite the error, so we keep the new version and let the
+        # next writer decide whether to remove it.
         with suppress(Exception):
-            _mark_stopped(written)
+            _mark_abandoned(written)
         raise
     return replaced
 
 
-def _mark_stopped(draft: Place) -> None:
-    """Take the writer out of a draft's manifest, so that the next call can go on with it."""
-    manifest = read_manifest(draft)
+def _mark_abandoned(staged_write: StoreLocation) -> None:
+    """Remove the writer from a staging copy's manifest, so that the next call can resume it."""
+    manifest = read_manifest(staged_write)
     manifest.pop("writer", None)
-    write_manifest(draft.store, manifest)
+    write_manifest(staged_write.store, manifest)
 
 
-def _clean_up(place: Place, written: Place, replaced: str | None) -> None:
-    """Remove the old store, and drafts whose writers have ended."""
-    for found in _find_drafts(place):
-        if found.place.name == replaced or not found.is_being_written:
-            remove(found.place)
-    if written != place:
-        for name in list_names(place):
+def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
+    """Remove the old store, and any staging copies whose writers are no longer running."""
+    for staging in _list_staging_copies(location):
+        if staging.location.name == replaced or not staging.is_being_written:
+            remove(staging.location)
+    if written != location:
+        for name in list_names(location):
             if name != METADATA_FILES[0] and not is_version(name):
-                remove(place.at(name))
+                remove(location.at(name))
 
 
 def _this_process() -> dict[str, Any]:
-    """Facts by which other processes recognise the writer of a draft."""
+    """Return the details that let other processes identify the writer of a staging copy."""
     return {
         "machine": _this_machine(),
         "pid": os.getpid(),
@@ -313,7 +328,7 @@ def _this_process() -> dict[str, Any]:
 
 
 def _this_machine() -> str:
-    """Return an identifier that processes share if they see each other's process ids."""
+    """Return an identifier that is shared by all processes that can see each other's PIDs."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
         return f"{boot}-{Path('/proc/self/ns/pid').stat().st_ino}"
@@ -322,9 +337,9 @@ def _this_machine() -> str:
 
 
 def is_running(writer: dict[str, Any], now_s: float) -> bool:
-    """Whether the process that wrote a draft, by the manifest's entry ``writer``, may still run."""
+    """Whether the process described by a manifest's ``writer`` entry may still be running."""
     if writer["machine"] != _this_machine():
-        return now_s < float(writer["began_s"]) + _FORGOTTEN_S
+        return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S
     try:
         started_s = psutil.Process(writer["pid"]).create_time()
     except psutil.NoSuchProcess:

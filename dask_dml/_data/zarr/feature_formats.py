@@ -1,14 +1,14 @@
-"""Ways to store the features: dense, sparse, or as codes of categories.
+"""Storage formats for features: dense, sparse, or categorical codes.
 
-Dense features are one array ``X`` (n, p), whose chunks are the blocks of the grid. The other two
-keep rows whole, and ``X`` is a group:
+Dense features are a single array ``X`` of shape (n, p), whose chunks are the blocks of the grid.
+The other two formats never split the columns, and ``X`` is a group:
 
-- sparse: ``X/data`` and ``X/indices`` (n_blocks, capacity), and ``X/indptr`` (n_blocks, rows + 1).
-  Each block is a CSR matrix and one row of these arrays, filled up with zeros;
-- categorical: ``X/codes`` (n, c) has the number of each row's category, and ``X/numbers`` (n, m)
-  the other features, if there are any.
+- Sparse: ``X/data`` and ``X/indices`` have shape (n_blocks, capacity), and ``X/indptr`` has shape
+  (n_blocks, rows + 1). Each block is a CSR matrix that occupies one padded row of these arrays.
+- Categorical: ``X/codes`` of shape (n, c) holds the category codes, and ``X/numbers`` of shape
+  (n, m) holds the numeric features, if there are any.
 
-Each form is a class, which says how a block is divided among the arrays, and joined again.
+Each format is a class that defines how a block is split among these arrays and reassembled.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from dask_dml.errors import DataError
 
 Arrays = dict[str, ZarrArray]
 BlockId = tuple[int, int]
-Form = tuple[tuple[int, int], np.dtype[Any], tuple[int, int]]
+ArraySpec = tuple[tuple[int, int], np.dtype[Any], tuple[int, int]]
 
 _INDEX = np.dtype(np.int32)
 _REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "std", "sum", "var")
@@ -48,9 +48,10 @@ _REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "
 
 @dataclass(frozen=True)
 class Features:
-    """Dense features, and what all forms have in common.
+    """The dense format, which is also the base class of the other formats.
 
-    Each block is divided into parts, one for each array, which are chunks at the block's position.
+    Each block is split into one part per array, and each part is stored as the chunk at the block's
+    position.
     """
 
     dtype: np.dtype[Any]  # type of the values
@@ -58,45 +59,45 @@ class Features:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Names of the arrays. The sample's arrays have the same names below ``sample/``."""
+        """Names of the arrays. The sample uses the same names under ``sample/``."""
         return ("X",)
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
-        """Return the grid by which the arrays are cut."""
+        """Return the block grid that matches the chunks of the arrays."""
         return BlockGrid.regular(n_rows, n_columns, *arrays["X"].chunks)
 
-    def forms(self, grid: BlockGrid) -> tuple[Form, ...]:
-        """Return the shape, the type and the chunks of each array."""
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        """Return the shape, dtype and chunk shape of each array."""
         chunks = grid.row_chunks[0], grid.column_chunks[0]
         return (((grid.n_rows, grid.n_columns), self.dtype, chunks),)
 
     def create(self, group: Group, grid: BlockGrid) -> Arrays:
         """Create the arrays."""
-        pairs = zip(self.names, self.forms(grid), strict=True)
-        return {name: create_array(group, name, *form) for name, form in pairs}
+        pairs = zip(self.names, self.array_specs(grid), strict=True)
+        return {name: create_array(group, name, *spec) for name, spec in pairs}
 
     def divide(self, block: Any) -> tuple[Any, ...]:
-        """Return the part of a block, or of the sampled rows, for each array."""
+        """Split a block, or the sampled rows, into one part per array."""
         return (block,)
 
     def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> Any:
-        """Return the block that was divided."""
+        """Reassemble a block from the parts that `divide` returned."""
         return parts[0]
 
     def write(
         self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
     ) -> Any:
-        """Write a block and return some of its rows, for the sample."""
+        """Write a block, and return the ``rows`` of it that belong to the dataset's sample."""
         for name, part in zip(self.names, self.divide(block), strict=True):
             write_chunk(arrays[name], block_id, part.astype(arrays[name].dtype, copy=False))
         return block[rows]
 
     def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Any:
-        """Read a block of features of a shape."""
+        """Read one block; ``shape`` is the shape of the whole feature matrix."""
         return self.join([read_chunk(arrays[name], block_id) for name in self.names], shape[1])
 
     def write_sample(self, group: Group, row_blocks: Sequence[Sequence[Any]]) -> None:
-        """Write the sampled rows, given for each block by its row and column of the grid."""
+        """Write the sample; ``row_blocks[i][j]`` holds the sampled rows of block (i, j)."""
         rows = stack_rows([np.hstack(row) if len(row) > 1 else row[0] for row in row_blocks])
         for name, part in zip(self.names, self.divide(rows), strict=True):
             dtype = cast(ZarrArray, group[name]).dtype
@@ -107,7 +108,7 @@ class Features:
         return self.join([read_whole(arrays[f"sample/{name}"]) for name in self.names], n_columns)
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        """Return a dask array with a given name that reads the blocks."""
+        """Return a dask array called ``name`` that reads the blocks lazily."""
         own = {name: arrays[name] for name in self.names}
         array: da.Array = da.map_blocks(
             partial(self.read, own, (grid.n_rows, grid.n_columns)),
@@ -119,17 +120,17 @@ class Features:
         return array
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
-        """Return the bytes in memory of each row of blocks."""
+        """Return the in-memory size of each row of blocks, in bytes."""
         return tuple(n * grid.n_columns * self.dtype.itemsize for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:
-        """Return the entries of the manifest from which `features_of` restores this object."""
+        """Return the manifest entries from which `features_of` restores this object."""
         return {}
 
 
 @dataclass(frozen=True)
 class SparseFeatures(Features):
-    """CSR blocks of whole rows; ``values`` has the number of values of each block."""
+    """CSR blocks of complete rows; ``values`` holds the number of non-zeros in each block."""
 
     values: tuple[int, ...]
     storage = "sparse"
@@ -138,7 +139,7 @@ class SparseFeatures(Features):
     def of_rows(
         cls, dtype: np.dtype[Any], counts: NDArray[np.int64], grid: BlockGrid
     ) -> SparseFeatures:
-        """Plan the blocks of rows with given numbers of values."""
+        """Plan the blocks, given the number of non-zeros in each row."""
         blocks = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
         values = tuple(int(block.sum()) for block in blocks)
         if max(values) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
@@ -155,7 +156,7 @@ class SparseFeatures(Features):
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
         return BlockGrid.regular(n_rows, n_columns, arrays["X/indptr"].shape[1] - 1, n_columns)
 
-    def forms(self, grid: BlockGrid) -> tuple[Form, ...]:
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         capacity = max(1, *self.values)
         widths = (capacity, self.dtype), (capacity, _INDEX), (grid.row_chunks[0] + 1, _INDEX)
         return tuple(((grid.shape[0], width), dtype, (1, width)) for width, dtype in widths)
@@ -172,27 +173,27 @@ class SparseFeatures(Features):
         self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
     ) -> Csr:
         i = block_id[0]
-        found, expected = (*block.shape, block.nnz), (grid.row_chunks[i], grid.n_columns)
-        if found != (*expected, self.values[i]):
+        actual, expected = (*block.shape, block.nnz), (grid.row_chunks[i], grid.n_columns)
+        if actual != (*expected, self.values[i]):
             raise DataError(
-                f"block {i} of X has shape {block.shape} and {block.nnz} values, and was said to "
-                f"have {expected} and {self.values[i]}: the graph that makes it gives other blocks "
+                f"block {i} of X has shape {block.shape} and {block.nnz} values, expected "
+                f"{expected} and {self.values[i]}: its task graph produced different blocks "
                 "the second time"
             )
         for name, part in zip(self.names, self.divide(block), strict=True):
-            filler = block.nnz if name == "X/indptr" else 0
-            chunk = np.full((1, arrays[name].shape[1]), filler, dtype=arrays[name].dtype)
+            padding = block.nnz if name == "X/indptr" else 0
+            chunk = np.full((1, arrays[name].shape[1]), padding, dtype=arrays[name].dtype)
             chunk[0, : len(part)] = part
             write_chunk(arrays[name], block_id, chunk)
         return block[rows]
 
     def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Csr:
         data, indices, indptr = (read_chunk(arrays[n], block_id)[0] for n in self.names)
-        most_rows = len(indptr) - 1
-        indptr = indptr[: min(most_rows, shape[0] - block_id[0] * most_rows) + 1]
+        max_rows = len(indptr) - 1
+        indptr = indptr[: min(max_rows, shape[0] - block_id[0] * max_rows) + 1]
         n_values = int(indptr[-1])
         if n_values < len(data):
-            # A slice would keep the filling in memory.
+            # We copy because a view would keep the padding alive in memory.
             data, indices = data[:n_values].copy(), indices[:n_values].copy()
         return self.join([data, indices, indptr], shape[1])
 
@@ -210,19 +211,19 @@ class SparseFeatures(Features):
 
 @dataclass(frozen=True)
 class CategoricalFeatures(Features):
-    """Numbers, followed by columns of categories that are stored as codes.
+    """Numeric columns, followed by categorical columns that are stored as integer codes.
 
-    ``levels`` are the categories of each column, in order. Models see an indicator column for each.
+    ``categories`` lists the categories of each column in order. Models see them one-hot encoded.
     """
 
     n_numbers: int
-    levels: dict[str, list[Any]]
+    categories: dict[str, list[Any]]
     storage = "categorical"
 
     @property
     def sizes(self) -> tuple[int, ...]:
         """Number of categories of each column."""
-        return tuple(map(len, self.levels.values()))
+        return tuple(map(len, self.categories.values()))
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -231,7 +232,7 @@ class CategoricalFeatures(Features):
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
         return BlockGrid.regular(n_rows, n_columns, arrays["X/codes"].chunks[0], n_columns)
 
-    def forms(self, grid: BlockGrid) -> tuple[Form, ...]:
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         codes = len(self.sizes), np.min_scalar_type(-max(self.sizes))
         widths = (codes, (self.n_numbers, self.dtype))[: len(self.names)]
         rows = grid.row_chunks[0]
@@ -253,11 +254,11 @@ class CategoricalFeatures(Features):
         return tuple(n * row_bytes for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:
-        return {"numbers": self.n_numbers, "categories": self.levels}
+        return {"numbers": self.n_numbers, "categories": self.categories}
 
 
 def features_of(manifest: dict[str, Any]) -> Features:
-    """Return how a dataset's features are stored, by its manifest."""
+    """Return the storage format that a dataset's manifest describes."""
     entries = manifest["features"]
     dtype = np.dtype(manifest["dtype"])
     if "categories" in entries:
@@ -268,12 +269,12 @@ def features_of(manifest: dict[str, Any]) -> Features:
 
 
 def sparse_nbytes(n_values: int, n_rows: int, dtype: np.dtype[Any]) -> int:
-    """Return the bytes in memory of sparse rows."""
+    """Return the in-memory size of a CSR matrix, in bytes."""
     return n_values * (dtype.itemsize + _INDEX.itemsize) + (n_rows + 1) * _INDEX.itemsize
 
 
 class _SparseRows(da.Array):
-    """An array of CSR blocks. Dask cannot reduce these, so sums and the like make them dense."""
+    """A dask array of CSR blocks. Dask cannot reduce those, so reductions densify them first."""
 
     __slots__ = ()
 

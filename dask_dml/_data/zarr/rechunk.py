@@ -1,10 +1,10 @@
-"""Copies a dataset into blocks of another shape.
+"""Copy a dataset into blocks of a different shape.
 
-The new store is filled in *windows*: rectangles of whole target chunks. A task reads every source
-chunk that overlaps its window, and writes the window's chunks. So larger windows need more memory
-and read fewer chunks twice. A chunk is written as a whole or not at all, so a call that was stopped
-goes on with the windows that miss a chunk, and a task that runs twice, also on another worker,
-writes the same bits. Values are copied as they are stored.
+The new store is filled in *windows*, which are rectangles of complete target chunks. Each task
+reads every source chunk that overlaps its window and writes the window's chunks. Larger windows
+therefore need more memory but reread fewer chunks. Chunks are written atomically, so an interrupted
+copy resumes with the windows that still lack a chunk. Tasks are idempotent: running one again, even
+on another worker, writes identical bytes. Values are copied as they are stored.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from tqdm import tqdm
 
 from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, chunk_region
 from dask_dml._data.compute import Worker, current_workers, is_cluster, run, using_cluster
-from dask_dml._data.zarr.atomic_write import draft
+from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import Features, SparseFeatures
-from dask_dml._data.zarr.locations import Place, is_process_local
+from dask_dml._data.zarr.locations import StoreLocation, is_process_local
 from dask_dml._data.zarr.store import (
-    SEALED,
+    MANAGED_KEYS,
     ZarrArray,
     check_all_chunks_arrived,
     create_array,
+    mark_complete,
     read_chunk,
     read_whole,
-    seal,
     write_chunk,
     write_whole,
     written_chunks,
@@ -44,10 +44,10 @@ from dask_dml.errors import DaskDMLError, DataError, StoreError
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
-    """Progress of copying a dataset, in bytes of values in memory.
+class CopyProgress:
+    """Progress of copying a dataset, measured in uncompressed bytes.
 
-    Blocks that an earlier call has written count as done. ``stage`` is "writing".
+    Blocks written by an earlier, interrupted call count as done. ``stage`` is always "writing".
     """
 
     stage: str
@@ -55,23 +55,23 @@ class Copied:
     total_bytes: int
 
 
-Listener = Callable[[Copied], object]
+ProgressCallback = Callable[[CopyProgress], object]
 
-# Memory of a task beside its window, in chunks: compressing one takes three copies of it.
+# Memory that a task needs in addition to its window, in chunks: compression takes three copies.
 _CHUNK_COPIES = 3
-_SHARE_OF_FREE = 0.5
-# A worker spills at 60 % of its limit, and holds other things too.
-_SHARE_OF_LIMIT = 0.3
+_FREE_MEMORY_FRACTION = 0.5
+# A worker starts spilling at 60 % of its memory limit, and it holds other data as well.
+_WORKER_LIMIT_FRACTION = 0.3
 _ID_BYTES = 64
 _BATCH_PER_THREAD = 4
-# Reading a quarter of the chunks twice costs less than the memory and the idle threads of windows
-# that are larger.
-_MOST_READS = 1.25
+# We accept 25 % more chunk reads than the optimum, since larger windows would cost more in memory
+# and idle threads.
+_MAX_READ_RATIO = 1.25
 
 
 @dataclass(frozen=True)
 class Stored:
-    """The arrays of a dataset, and how they are cut."""
+    """The Zarr arrays of a dataset, with their storage format and block grid."""
 
     features: Features
     grid: BlockGrid
@@ -79,7 +79,7 @@ class Stored:
 
     @property
     def chunk_bytes(self) -> int:
-        """Memory of the largest block of features."""
+        """In-memory size of the largest block of features."""
         rows_bytes = max(self.features.block_nbytes(self.grid))
         return -(-rows_bytes * max(self.grid.column_chunks) // self.grid.n_columns)
 
@@ -87,15 +87,15 @@ class Stored:
 def repartition(
     source: Stored,
     manifest: dict[str, Any],
-    place: Place,
+    location: StoreLocation,
     layout: Layout,
     grid: BlockGrid,
     overwrite: bool,
     memory_bytes: int | None,
-    callbacks: Sequence[Listener],
+    callbacks: Sequence[ProgressCallback],
 ) -> None:
-    """Copy a dataset with a manifest to another place and grid; see `Dataset.repartition`."""
-    stores = [place.store, *(array.store for array in source.arrays.values())]
+    """Copy a dataset and its manifest to a new location and grid; see `Dataset.repartition`."""
+    stores = [location.store, *(array.store for array in source.arrays.values())]
     in_process = any(map(is_process_local, stores))
     job = {
         "source": manifest["uid"],
@@ -113,7 +113,7 @@ def repartition(
         n_tasks, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
         n_batch = n_tasks if is_local else _BATCH_PER_THREAD * n_tasks
         try:
-            with draft(place, overwrite, job=job) as group:
+            with staged_write(location, overwrite, job=job) as group:
                 target.arrays.update(features.create(group, grid))
                 for name, array in source.arrays.items():
                     if name in ("y", "sample_weight", "ids"):
@@ -122,24 +122,24 @@ def repartition(
                         )
                 tasks = _plan_tasks(source, target, n_tasks, window_bytes)
                 _run(tasks, n_batch, is_local, callbacks)
-                check_all_chunks_arrived(target.arrays, place)
+                check_all_chunks_arrived(target.arrays, location)
                 for name, array in source.arrays.items():
                     if name.startswith("sample/"):
                         write_whole(group, name, read_whole(array))
-                kept = {k: v for k, v in manifest.items() if k not in SEALED}
+                kept = {k: v for k, v in manifest.items() if k not in MANAGED_KEYS}
                 changed = {"layout": layout, "features": features.manifest()}
-                seal(group, "dataset", source.arrays, kept | changed)
+                mark_complete(group, "dataset", source.arrays, kept | changed)
         except DaskDMLError:
             raise
         except OSError as error:
             raise StoreError(
-                f"{place.url} could not be written ({error}). The finished part is kept beside it: "
-                "the same call goes on from there"
+                f"{location.url} could not be written ({error}). The finished part is kept beside "
+                "it: repeat the call to resume"
             ) from error
 
 
 def _count_values(source: Stored, grid: BlockGrid) -> SparseFeatures:
-    """Plan sparse blocks of another grid, after counting the values of each row."""
+    """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
     counts = [
         np.diff(read_chunk(source.arrays["X/indptr"], (i, 0))[0, : n_rows + 1])
         for i, n_rows in enumerate(source.grid.row_chunks)
@@ -150,18 +150,17 @@ def _count_values(source: Stored, grid: BlockGrid) -> SparseFeatures:
 def plan_budget(
     workers: Sequence[Worker], is_local: bool, memory_bytes: int | None, chunk_bytes: int
 ) -> tuple[int, int]:
-    """Return how many tasks run at once, and the largest size of a window.
+    """Return the number of concurrent tasks and the maximum window size in bytes.
 
-    If the copy ``is_local``, this process runs as many tasks as memory and threads allow. Otherwise
-    workers run a task on each thread. ``memory_bytes`` is the memory for chunks in each process
-    that copies; None allows half of the memory that is free, or three tenths of the smallest limit
-    of a worker. ``chunk_bytes`` is the size of the largest chunk. DataError says that memory is not
-    enough.
+    With ``is_local``, this process runs as many tasks as its memory and threads allow. Otherwise
+    the workers run one task per thread. ``memory_bytes`` is the budget for chunks in each copying
+    process; None means half of the free memory, or 30 % of the smallest worker memory limit.
+    ``chunk_bytes`` is the size of the largest chunk. Raises DataError if the budget is too small.
     """
     n_threads = max(worker.n_threads for worker in workers)
     if memory_bytes is None:
-        share = _SHARE_OF_FREE if is_local else _SHARE_OF_LIMIT
-        memory_bytes = int(share * min(worker.memory_bytes for worker in workers))
+        fraction = _FREE_MEMORY_FRACTION if is_local else _WORKER_LIMIT_FRACTION
+        memory_bytes = int(fraction * min(worker.memory_bytes for worker in workers))
     elif isinstance(memory_bytes, bool) or not isinstance(memory_bytes, int | np.integer):
         raise DataError(f"memory_bytes must be a number of bytes, found {memory_bytes!r}")
     task_bytes = (1 + _CHUNK_COPIES) * chunk_bytes
@@ -179,7 +178,7 @@ def plan_budget(
 
 
 class Task(NamedTuple):
-    """A window to copy: a picklable call without arguments, and the bytes of its values."""
+    """The copy of one window: a picklable function without arguments, and the bytes it copies."""
 
     call: Callable[[], None]
     nbytes: int
@@ -187,14 +186,14 @@ class Task(NamedTuple):
 
 
 def _run(
-    tasks: Sequence[Task], n_batch: int, is_local: bool, listeners: Sequence[Listener]
+    tasks: Sequence[Task], n_batch: int, is_local: bool, callbacks: Sequence[ProgressCallback]
 ) -> None:
-    """Run the tasks that are left, so many at a time, and report progress."""
-    left = [task for task in tasks if not task.is_done]
-    if not left:
+    """Run the remaining tasks in batches of ``n_batch``, and report progress."""
+    remaining = [task for task in tasks if not task.is_done]
+    if not remaining:
         return
     total_bytes = sum(task.nbytes for task in tasks)
-    done_bytes = total_bytes - sum(task.nbytes for task in left)
+    done_bytes = total_bytes - sum(task.nbytes for task in remaining)
     bar = tqdm(
         desc="writing",
         total=total_bytes,
@@ -209,13 +208,13 @@ def _run(
         nonlocal done_bytes
         done_bytes += nbytes
         bar.update(nbytes)
-        for listener in listeners:
-            listener(Copied("writing", done_bytes, total_bytes))
+        for callback in callbacks:
+            callback(CopyProgress("writing", done_bytes, total_bytes))
 
     with bar:
         report(0)
-        for start in range(0, len(left), n_batch):
-            batch = left[start : start + n_batch]
+        for start in range(0, len(remaining), n_batch):
+            batch = remaining[start : start + n_batch]
             run([delayed(task.call, pure=False, traverse=False)() for task in batch], is_local)
             report(sum(task.nbytes for task in batch))
 
@@ -223,7 +222,7 @@ def _run(
 def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int) -> list[Task]:
     """Plan the copy of all arrays."""
     features = target.features
-    # Enough windows for all threads, where memory would allow larger ones.
+    # Limit the window size so that every thread gets work, even if memory allows larger windows.
     window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_tasks)
     tasks = []
 
@@ -240,7 +239,7 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
             tasks.append(Task(partial(copy, window), nbytes, is_done))
 
     names = list(target.arrays)
-    if isinstance(features, SparseFeatures):  # whose three arrays are copied together
+    if isinstance(features, SparseFeatures):  # The three CSR arrays are copied together.
         names = [name for name in names if name not in features.names]
         written = [{i for i, _ in written_chunks(target.arrays[name])} for name in features.names]
         chunks = source.grid.row_chunks[:1], target.grid.row_chunks[:1]
@@ -271,7 +270,7 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
 
 
 def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
-    """Fill the target blocks of some rows from the source blocks that overlap them."""
+    """Fill the sparse target blocks of a row window from the source blocks that overlap it."""
     shape = target.grid.n_rows, target.grid.n_columns
     parts = []
     for (i,) in chunks_within(source.grid.row_chunks[:1], window):
@@ -288,28 +287,28 @@ def plan_windows(
 ) -> list[Region]:
     """Group the chunks of the target into windows, in row-major order.
 
-    ``source_chunks`` and ``target_chunks`` are the shapes of a chunk of each array. Windows take at
-    most ``window_bytes``, but have at least one chunk. Their size is the smallest one that reads
-    hardly more chunks than the best size does.
+    ``source_chunks`` and ``target_chunks`` are the chunk shapes of the two arrays. A window takes
+    at most ``window_bytes``, but always contains at least one chunk. We choose the smallest window
+    shape that needs only slightly more chunk reads than the best shape.
     """
     sizes = []
     for length, chunk in zip(shape, target_chunks, strict=True):
         n_chunks = -(-length // chunk)
-        # A side is cut into 1, 2, 3, ... windows of whole chunks, as equal as possible.
+        # The candidates split this axis into 1, 2, 3, ... near-equal windows of whole chunks.
         sizes.append(sorted({-(-n_chunks // n) * chunk for n in range(1, n_chunks + 1)}))
     n_reads = {
         window: math.prod(map(_count_reads, shape, source_chunks, window))
         for window in product(*sizes)
         if math.prod(window) * itemsize <= window_bytes or window == target_chunks
     }
-    most_reads = _MOST_READS * min(n_reads.values())
-    window = min((w for w, n in n_reads.items() if n <= most_reads), key=math.prod)
+    max_reads = _MAX_READ_RATIO * min(n_reads.values())
+    window = min((w for w, n in n_reads.items() if n <= max_reads), key=math.prod)
     whole = tuple((0, length) for length in shape)
     return [chunk_region(shape, window, index) for index in chunks_within(window, whole)]
 
 
 def _count_reads(length: int, chunk: int, window: int) -> int:
-    """Count how often windows along one side read a chunk."""
+    """Count the total number of chunk reads that the windows along one axis need."""
     starts = range(0, length, window)
     return sum(-(-min(start + window, length) // chunk) - start // chunk for start in starts)
 
@@ -321,7 +320,7 @@ def chunks_within(chunks: Shape, region: Region) -> list[tuple[int, ...]]:
 
 
 def overlap(region: Region, other: Region) -> tuple[slice, ...]:
-    """Select the part of a region that another region overlaps, counted from the region's start."""
+    """Return slices that select the intersection of two regions, relative to the first region."""
     return tuple(
         slice(max(a, c) - a, min(b, d) - a) for (a, b), (c, d) in zip(region, other, strict=True)
     )

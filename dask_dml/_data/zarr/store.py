@@ -1,14 +1,14 @@
-"""Zarr stores: their manifests, their arrays, and the chunks of these.
+"""Read and write the manifests, arrays and chunks of Zarr stores.
 
-A store is a Zarr group. Its manifest is the attribute ``dask_dml`` of the root and is written last,
-so that a store opens only when it is complete. The manifest's entry ``version`` names the member
-group that holds the arrays; without it they are in the root. See `drafts` for how stores are
+A store is a Zarr group. Its manifest is the root attribute ``dask_dml``, which is written last so
+that only complete stores can be opened. The manifest entry ``version`` names the subgroup that
+holds the arrays; if it is absent, the arrays are in the root. See `atomic_write` for how stores are
 written.
 
-Checksums cover all that is read: the manifest has its own and those of the arrays' metadata, and
-every chunk ends with one, and is written even if it is all zeros. Since a store may come from a
-stranger, who can compute checksums too, its arrays may only name codecs that this package writes,
-and nothing outside of it is read.
+Everything we read is covered by a checksum. The manifest holds its own checksum and those of the
+array metadata, and every chunk ends with a checksum and is written even if it is all zeros. A store
+may come from an untrusted source, which can compute valid checksums too. Its arrays may therefore
+use only the codecs that this package writes, and nothing outside the store is ever read.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from zarr.core.sync import sync
 from zarr.storage import LocalStore, StorePath
 
 from dask_dml._data.chunking import MAX_CHUNK_BYTES, chunk_region
-from dask_dml._data.zarr.locations import METADATA_FILES, Place, is_version, list_names
+from dask_dml._data.zarr.locations import METADATA_FILES, StoreLocation, is_version, list_names
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
-    ODD_CONTENT,
+    MALFORMED_CONTENT_ERRORS,
     CorruptChunkError,
     DataError,
     StoreError,
@@ -53,143 +53,150 @@ T = TypeVar("T")
 
 FORMAT = 2
 _KEY = "dask_dml"
-# Entries of a manifest that `seal` and drafts write.
-SEALED = (
+# The manifest entries that `mark_complete` and `staged_write` manage.
+MANAGED_KEYS = (
     "format", "kind", "state", "uid", "written_by", "writer", "job", "version", "arrays",
     "checksum",
 )  # fmt: skip
-# The codecs of an array that are accepted, in their order.
+# The codec pipelines that we accept, as codec names in order.
 _CODECS = re.compile("(bytes|vlen-utf8) (blosc )?crc32c")
-# It would take minutes to plan the reading of more chunks.
-_MOST_CHUNKS = 10_000_000
-# Smaller files are copied into memory faster than they are mapped.
+# With more chunks than this, merely planning the reads would take minutes.
+_MAX_CHUNKS = 10_000_000
+# For files below this size, a plain read is faster than memory mapping.
 _MAPPED_BYTES = 100_000
-_HALF_WRITTEN = "is half written: its writer was stopped, or is still at work. Write it again"
+_HALF_WRITTEN = "is half written: its writer was interrupted or is still running. Write it again"
 _WRITE_AGAIN = "Write a dataset from its arrays: dask_dml.write_dataset(store, X, y)"
 
 
 def read_store(
-    place: Place, kind: str, read: Callable[[dict[str, ZarrArray], dict[str, Any]], T]
+    location: StoreLocation, kind: str, read: Callable[[dict[str, ZarrArray], dict[str, Any]], T]
 ) -> T:
-    """Open a complete store of a ``kind``, "dataset" or "model", and read from it.
+    """Open a complete store of the given ``kind`` ("dataset" or "model"), and read from it.
 
-    ``read`` gets the arrays by name, and the manifest. It is called again with the new ones if the
-    store is replaced while it reads. StoreFormatError says that nothing is there, or that it is
-    foreign, damaged, half written, of another format or of another kind.
+    ``read`` receives the arrays by name and the manifest. If the store is replaced during the read,
+    it is called again with the new ones. Raises StoreFormatError if the store is missing, damaged,
+    incomplete, not written by dask_dml, or of another format version or kind.
     """
     while True:
-        manifest = _open_manifest(place, kind)
+        manifest = _open_manifest(location, kind)
         try:
-            return read(_open_arrays(place, manifest), manifest)
+            return read(_open_arrays(location, manifest), manifest)
         except StoreError:
-            if read_manifest(place).get("uid") == manifest.get("uid"):
+            if read_manifest(location).get("uid") == manifest.get("uid"):
                 raise
-        except ODD_CONTENT as error:
-            raise StoreFormatError(f"the manifest of {place.url} is damaged: {error!r}") from error
+        except MALFORMED_CONTENT_ERRORS as error:
+            raise StoreFormatError(
+                f"the manifest of {location.url} is damaged: {error!r}"
+            ) from error
 
 
-def _open_manifest(place: Place, kind: str) -> dict[str, Any]:
+def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
     try:
-        manifest = _parse_manifest(read_file(place.store, METADATA_FILES[0]), place.url)
+        manifest = _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
     except FileNotFoundError as error:
-        raise StoreFormatError(_explain_absence(place)) from error
+        raise StoreFormatError(_explain_absence(location)) from error
     if manifest.get("state") != "complete":
-        raise StoreFormatError(f"{place.url} {_HALF_WRITTEN}")
-    found = manifest.get("kind")
-    if found != kind:
-        opener = "load_model" if found == "model" else "open_dataset"
+        raise StoreFormatError(f"{location.url} {_HALF_WRITTEN}")
+    actual_kind = manifest.get("kind")
+    if actual_kind != kind:
+        opener = "load_model" if actual_kind == "model" else "open_dataset"
         raise StoreFormatError(
-            f"{place.url} holds a {found}, not a {kind}: use dask_dml.{opener}(store)"
+            f"{location.url} holds a {actual_kind}, not a {kind}: use dask_dml.{opener}(store)"
         )
     return manifest
 
 
-def _open_arrays(place: Place, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
-    """Open the arrays of a manifest, none of which is read before all are checked."""
+def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
+    """Open and validate all arrays that a manifest lists, without reading any of their data."""
     version, arrays = manifest.get("version"), {}
     for name, checksum in manifest["arrays"].items():
         is_inside = {"", ".", ".."}.isdisjoint(name.split("/"))
         if not is_inside or not (version is None or is_version(version)):
-            raise StoreFormatError(f"{place.url} names an array outside of itself, {name!r}")
+            raise StoreFormatError(f"{location.url} names an array outside of itself, {name!r}")
         path = name if version is None else f"{version}/{name}"
-        what = f"{place.url} is damaged: array {name!r}"
+        what = f"{location.url} is damaged: array {name!r}"
         try:
-            content, found = _read_metadata(place.store, path)
+            content, actual_checksum = _read_metadata(location.store, path)
         except FileNotFoundError as error:
             raise StoreFormatError(f"{what} is missing") from error
-        if found != checksum:
+        if actual_checksum != checksum:
             raise StoreFormatError(f"{what} has other metadata than when it was written")
         metadata = json.loads(bytes(content))
         codecs = " ".join(codec["name"] for codec in metadata["codecs"])
         is_big_endian = "big" in str(metadata["codecs"][0])
         if metadata["zarr_format"] != 3 or not _CODECS.fullmatch(codecs) or is_big_endian:
             raise StoreFormatError(
-                f"array {name!r} of {place.url} was not written by dask_dml, and is not read: its "
-                f"codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
+                f"array {name!r} of {location.url} was not written by dask_dml, and is not read: "
+                f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
             )
-        arrays[name] = zarr.Array.from_dict(StorePath(place.store, path), metadata)
-        if (n_chunks := math.prod(arrays[name].cdata_shape)) > _MOST_CHUNKS:
+        arrays[name] = zarr.Array.from_dict(StorePath(location.store, path), metadata)
+        if (n_chunks := math.prod(arrays[name].cdata_shape)) > _MAX_CHUNKS:
             raise StoreFormatError(f"{what} has {n_chunks:,} chunks")
     return arrays
 
 
-def check_free(place: Place, overwrite: bool, kind: str, ignored: Collection[str] = ()) -> None:
-    """Refuse to write a store of a ``kind`` over something else.
+def check_free(
+    location: StoreLocation, overwrite: bool, kind: str, ignored: Collection[str] = ()
+) -> None:
+    """Check that a store of the given ``kind`` may be written to this location.
 
-    Raises StoreExistsError if something is there and ``overwrite`` is False, or if it is no Zarr
-    store or one of another kind. Members in ``ignored``, such as the draft of the new store, do not
-    count.
+    Raises StoreExistsError if the location is occupied and ``overwrite`` is False, or if it holds
+    something other than a Zarr store of the same kind. Children named in ``ignored``, such as the
+    staging copy of the new store, are disregarded.
     """
-    is_file = place.folder is not None and place.folder.is_file()
-    names = [] if is_file else [name for name in list_names(place) if name not in ignored]
+    is_file = location.folder is not None and location.folder.is_file()
+    names = [] if is_file else [name for name in list_names(location) if name not in ignored]
     if not names and not is_file:
         return
-    if not _is_store(place, names):
+    if not _is_store(location, names):
         raise StoreExistsError(
-            f"{place.url} exists and is not a Zarr store, so it is not overwritten: choose "
+            f"{location.url} exists and is not a Zarr store, so it is not overwritten: choose "
             "another name"
         )
     if not overwrite:
-        raise StoreExistsError(f"{place.url} exists: pass overwrite=True or choose another name")
-    found = read_manifest(place).get("kind", kind)
-    if found != kind:
+        raise StoreExistsError(f"{location.url} exists: pass overwrite=True or choose another name")
+    existing_kind = read_manifest(location).get("kind", kind)
+    if existing_kind != kind:
         raise StoreExistsError(
-            f"{place.url} holds a {found}, and a {kind} does not overwrite it: choose another name"
+            f"{location.url} holds a {existing_kind}, and a {kind} does not overwrite it: "
+            "choose another name"
         )
 
 
-def _is_store(place: Place, names: Collection[str]) -> bool:
-    """Whether a folder with these members is a store, or what is left of one."""
+def _is_store(location: StoreLocation, names: Collection[str]) -> bool:
+    """Whether a folder with the children ``names`` is a store, or the remains of one."""
     if any(name in METADATA_FILES or is_version(name) for name in names):
         return True
-    return "X" in names and bool(sync(place.store.exists("X/zarr.json")))
+    return "X" in names and bool(sync(location.store.exists("X/zarr.json")))
 
 
-def _explain_absence(place: Place) -> str:
-    """Explain why there is no Zarr group."""
-    if place.folder is not None and place.folder.is_file():
+def _explain_absence(location: StoreLocation) -> str:
+    """Return an error message for a location that has no Zarr group."""
+    if location.folder is not None and location.folder.is_file():
         return (
-            f"{place.url} is a file, and is not a Zarr store: make a dataset of CSV, Parquet or "
-            "svmlight files with ingest"
+            f"{location.url} is a file, and is not a Zarr store: create a dataset from CSV, "
+            "Parquet or svmlight files with ingest"
         )
-    names = list_names(place)
+    names = list_names(location)
     if not {*names}.isdisjoint(METADATA_FILES):
-        return f"{place.url} is in version 2 of Zarr, and dask_dml reads version 3. {_WRITE_AGAIN}"
-    if _is_store(place, names):
-        return f"{place.url} {_HALF_WRITTEN}"
-    return f"{place.url} is not a Zarr store" if names else f"there is nothing at {place.url}"
+        return (
+            f"{location.url} is in version 2 of Zarr, and dask_dml reads version 3. {_WRITE_AGAIN}"
+        )
+    if _is_store(location, names):
+        return f"{location.url} {_HALF_WRITTEN}"
+    return f"{location.url} is not a Zarr store" if names else f"there is nothing at {location.url}"
 
 
-def read_manifest(place: Place) -> dict[str, Any]:
-    """Read the manifest of a store or a draft; empty if there is none, or a damaged one."""
+def read_manifest(location: StoreLocation) -> dict[str, Any]:
+    """Read the manifest of a store or staging copy; return {} if it is missing or damaged."""
     try:
-        return _parse_manifest(read_file(place.store, METADATA_FILES[0]), place.url)
+        return _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
     except (FileNotFoundError, StoreFormatError):
         return {}
 
 
 def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
-    """Return the manifest in the metadata of a root, or raise StoreFormatError."""
+    """Extract the manifest from the root group's metadata, or raise StoreFormatError."""
     try:
         metadata = json.loads(bytes(content))
         manifest = metadata.get("attributes", {}).get(_KEY)
@@ -212,8 +219,8 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
 
 
 def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
-    """Replace the metadata of a store's root in one step."""
-    # The reader computes the checksum from JSON, which has no tuples, and text for all keys.
+    """Atomically replace the metadata of a store's root group."""
+    # The reader checksums the parsed JSON, so we round-trip first to normalise tuples and keys.
     plain = json.loads(json.dumps(manifest))
     attributes = {_KEY: plain | {"checksum": _checksum(plain)}}
     metadata = {"attributes": attributes, "zarr_format": 3, "node_type": "group"}
@@ -226,12 +233,13 @@ def _checksum(manifest: dict[str, Any]) -> int:
     return int(google_crc32c.value(json.dumps(covered).encode()))
 
 
-def seal(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]) -> None:
-    """Complete a draft that has arrays of these names.
+def mark_complete(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]) -> None:
+    """Mark a staging copy as complete, and record the metadata checksums of the arrays ``names``.
 
-    Its manifest keeps the entries that it has, such as its writer, and gets those of ``manifest``.
+    Existing manifest entries, such as the writer, are kept, and the entries of ``manifest`` are
+    added.
     """
-    draft: Any = group.attrs.asdict()[_KEY]
+    existing: Any = group.attrs.asdict()[_KEY]
     complete = {
         "format": FORMAT,
         "kind": kind,
@@ -239,7 +247,7 @@ def seal(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]
         "written_by": f"dask_dml {__version__}",
         "arrays": {name: _read_metadata(group.store, name)[1] for name in names},
     }
-    write_manifest(group.store, draft | complete | manifest)
+    write_manifest(group.store, existing | complete | manifest)
 
 
 def _read_metadata(store: Store, name: str) -> tuple[memoryview, int]:
@@ -258,50 +266,50 @@ def read_whole(array: ZarrArray) -> NDArray[Any]:
 
 
 def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
-    """Read one chunk of an array, check its bytes and decode it.
+    """Read one chunk of an array, verify its checksum and decode it.
 
-    The result may be read-only; strings are Python objects. CorruptChunkError says that the chunk
-    is missing, or that its bytes are not those that were written.
+    The result may be read-only, and strings are returned as Python objects. Raises
+    CorruptChunkError if the chunk is missing or has changed since it was written.
     """
     key = array.metadata.encode_chunk_key(block_id)
     try:
         values = _decode(array, read_file(array.store, f"{array.path}/{key}"))
     except FileNotFoundError as error:
         cause: Exception = error
-        found = "is missing"
+        problem = "is missing"
         remedy = "Open the store again if it was overwritten since it was opened. Otherwise restore"
     except (LookupError, ValueError, TypeError, RuntimeError, MemoryError) as error:
-        cause, found, remedy = error, f"is corrupt ({error})", "Restore"
+        cause, problem, remedy = error, f"is corrupt ({error})", "Restore"
     else:
-        # The chunks of an edge are stored as large as all others, filled up behind the array's end.
+        # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
         region = chunk_region(array.shape, array.chunks, block_id)
         return values[tuple(slice(stop - start) for start, stop in region)]
-    member, _, inner = array.path.partition("/")
-    name = inner if is_version(member) else array.path
+    top_group, _, inner = array.path.partition("/")
+    name = inner if is_version(top_group) else array.path
     raise CorruptChunkError(
-        f"{Place(array.store).url}: chunk {key} of array {name!r} {found}. {remedy} it from a "
-        "copy, or write the store again"
+        f"{StoreLocation(array.store).url}: chunk {key} of array {name!r} {problem}. {remedy} "
+        "it from a copy, or write the store again"
     ) from cause
 
 
 def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
-    """Check and decompress one chunk; numbers take a fifth of the time that zarr needs."""
+    """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
     content, stored_crc = encoded[:-4], int.from_bytes(encoded[-4:], "little")
-    # Before version 1.9 the function refuses a memoryview.
+    # Before version 1.9, google_crc32c does not accept a memoryview.
     crc = google_crc32c.value(np.frombuffer(content, np.uint8))
     if crc != stored_crc:
         raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
     is_compressed, nbytes = len(array.compressors) > 1, len(content)
     if is_compressed:
-        # Blosc's header has the size of the values, and its own.
+        # The Blosc header holds the uncompressed size and the compressed size.
         nbytes, n_encoded = (int.from_bytes(content[i : i + 4], "little") for i in (4, 12))
         if n_encoded != len(content):
             raise ValueError(f"it has {len(content)} bytes, and {n_encoded} were compressed")
     if array.dtype.kind == "T":
         texts = VLenUTF8().decode(blosc.decompress(content) if is_compressed else content)
         return np.reshape(texts, array.chunks)
-    # NumPy gets large pages for a large array. Blosc's own buffer has small ones, which take longer
-    # to get than decompressing does.
+    # We decompress into a NumPy array because NumPy requests huge pages for large arrays. Blosc's
+    # own buffer uses small pages, and faulting those in takes longer than the decompression.
     values = np.empty(array.chunks, array.dtype.newbyteorder("<"))
     if nbytes != values.nbytes:
         raise ValueError(f"it holds {nbytes} bytes, not {values.nbytes}")
@@ -312,7 +320,7 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
 
 
 def read_file(store: Store, key: str) -> memoryview:
-    """Read a chunk or the metadata of an array; FileNotFoundError says that there is none."""
+    """Read a chunk or a metadata file. Raises FileNotFoundError if it does not exist."""
     if not isinstance(store, LocalStore):
         value = sync(store.get(key, default_buffer_prototype()))
         if value is None:
@@ -332,17 +340,17 @@ def read_file(store: Store, key: str) -> memoryview:
 
 
 def _read_local(path: Path) -> memoryview:
-    """Read a file, or map it, which saves a copy.
+    """Read a file, using a memory map where possible to save a copy.
 
-    Only files on disks of this machine are mapped, as far as their devices tell: if a file server
-    fails, a process that reads from a map is killed and gets no error.
+    Only files whose device number suggests a local disk are mapped. If a file server fails, a
+    process that reads from a memory map is killed instead of getting an exception.
     """
-    facts = path.stat()
-    is_on_disk = os.name == "posix" and os.major(facts.st_dev) > 0
-    if facts.st_size < _MAPPED_BYTES or not is_on_disk:
+    stat = path.stat()
+    is_on_disk = os.name == "posix" and os.major(stat.st_dev) > 0
+    if stat.st_size < _MAPPED_BYTES or not is_on_disk:
         return np.fromfile(path, np.uint8).data
-    # The map is closed when nobody refers to it any more, and not here: the profiler of a Dask
-    # worker may hold a reference at any time, and then closing fails.
+    # We let garbage collection close the map. An explicit close can fail, because a Dask worker's
+    # profiler may hold a reference to the buffer at any time.
     with path.open("rb") as file:
         encoded = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     encoded.madvise(mmap.MADV_SEQUENTIAL)
@@ -357,7 +365,7 @@ def create_array(
     chunks: tuple[int, ...],
     compress: bool = True,
 ) -> ZarrArray:
-    """Create an array, or open it if an earlier call that was stopped has created it."""
+    """Create an array, or open it if an earlier, interrupted call already created it."""
     if name in group:
         array = group[name]
         assert isinstance(array, zarr.Array)
@@ -375,7 +383,7 @@ def create_array(
 
 
 def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = True) -> None:
-    """Create an array and write all of it."""
+    """Create an array and write all of its values."""
     chunks = tuple(max(1, size) for size in values.shape)
     if chunks:
         row_bytes = max(1, values.nbytes // chunks[0])
@@ -386,31 +394,31 @@ def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = 
 def write_chunk(
     array: ZarrArray, block_id: tuple[int, ...], values: Any, rows: Any = slice(0)
 ) -> NDArray[Any]:
-    """Write one chunk and return some of its ``rows``, for the dataset's sample.
+    """Write one chunk, and return the ``rows`` of it that belong to the dataset's sample.
 
-    DataError refuses values of another shape than the chunk's. StoreError says that the draft that
-    the array belongs to was removed meanwhile.
+    Raises DataError if ``values`` does not have the shape of the chunk, and StoreError if the
+    staging copy that contains the array has been removed in the meantime.
     """
     region = chunk_region(array.shape, array.chunks, block_id)
     expected = tuple(stop - start for start, stop in region)
     if values.shape != expected:
         raise DataError(
             f"block {block_id} of {array.basename} has shape {values.shape}, its dask chunks say "
-            f"{expected}: the graph that makes it gives other chunks than it declares"
+            f"{expected}: its task graph produces other chunks than it declares"
         )
     array[tuple(slice(*side) for side in region)] = values
     if isinstance(array.store, LocalStore):
         folder = array.store.root
         if not (folder / METADATA_FILES[0]).exists():
-            # This task is late: writing has created the folder of a removed draft again.
+            # The staging copy had already been removed, and this late write recreated its folder.
             rmtree(folder, ignore_errors=True)
-            raise StoreError(f"{folder} was given up while a block was written")
+            raise StoreError(f"{folder} was abandoned while a block was being written")
     sampled: NDArray[Any] = np.asarray(values)[rows]
     return sampled
 
 
 def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
-    """Return the positions of the chunks that exist; each of them was written as a whole."""
+    """Return the indices of the existing chunks. Writes are atomic, so each one is complete."""
 
     async def read() -> set[str]:
         return {key async for key in array.store.list_prefix(f"{array.path}/c/")}
@@ -419,15 +427,15 @@ def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
     return {at for at in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(at)}" in keys}
 
 
-def check_all_chunks_arrived(arrays: dict[str, ZarrArray], place: Place) -> None:
+def check_all_chunks_arrived(arrays: dict[str, ZarrArray], location: StoreLocation) -> None:
     """Raise StoreError if workers wrote chunks into folders that this machine does not see."""
-    if place.folder is None:
+    if location.folder is None:
         return
     for name, array in arrays.items():
         missing = set(np.ndindex(array.cdata_shape)) - written_chunks(array)
         if missing:
             raise StoreError(
-                f"block {min(missing)} of {name} was written and is not in {place.folder.parent} "
-                "on this machine: with workers on other machines, use a folder that all share "
-                "or a URL such as s3://"
+                f"block {min(missing)} of {name} was written and is not in "
+                f"{location.folder.parent} on this machine: with workers on other machines, use a "
+                "folder that all share or a URL such as s3://"
             )

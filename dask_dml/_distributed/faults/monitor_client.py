@@ -1,4 +1,4 @@
-"""The fit's side of the fault monitor: it starts the monitor, and collects its events."""
+"""The driver's side of the fault monitor, which starts the monitor and collects its events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distributed import Client
 from distributed.protocol.pickle import dumps, loads
 
 from dask_dml._distributed.client import (
-    REFUSALS,
+    SCHEDULER_ERRORS,
     import_on_scheduler,
     in_loop,
     require_connection,
@@ -31,35 +31,35 @@ from dask_dml.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 _LOSSES = ("worker-lost", "worker-left", "worker-evicted")
-# Events that make a round longer.
+# Kinds of events that delay a round.
 _COSTLY = (*_LOSSES, "worker-suspected", "work-duplicated")
 
-# The open monitors of each client, which can have only one handler for each topic.
+# The open monitors of each client. They share one handler, since a client allows one per topic.
 _monitors: weakref.WeakKeyDictionary[Client, set[MonitorClient]] = weakref.WeakKeyDictionary()
 _monitors_lock = threading.Lock()
 
 
 class FaultMonitorWarning(RuntimeWarning):
-    """The scheduler cannot watch the workers, so the fit has only Dask's own recovery."""
+    """The scheduler cannot monitor the workers, so the fit relies on Dask's own recovery."""
 
 
 @dataclass(frozen=True, slots=True)
 class FaultReport:
-    """An event from the scheduler. The other attributes describe a worker that is gone."""
+    """An event from the scheduler, with extra details if it reports a lost worker."""
 
     event: FaultEvent
-    # Tasks of fits that the worker had, in the order in which it runs them.
+    # Keys of the fit tasks that were assigned to the worker, in execution order.
     processing: tuple[Any, ...] = ()
     # Whether one of these tasks may have caused the loss, since no other cause is known.
     blamed: bool = False
-    threads: int = 1  # number of these tasks that may have been running at once
+    threads: int = 1  # how many of these tasks may have been running concurrently
 
 
 class MonitorClient:
-    """Has the scheduler watch the workers while a fit runs.
+    """Registers a fit with the scheduler's fault monitor, and receives the monitor's events.
 
-    If the scheduler refuses, a `FaultMonitorWarning` is issued and the fit goes on without. Workers
-    that the fit may not use by its ``restriction`` are not watched.
+    If the scheduler rejects the plugin, a `FaultMonitorWarning` is issued and the fit continues
+    unmonitored. Workers excluded by ``restriction`` are not watched.
     """
 
     def __init__(
@@ -86,17 +86,17 @@ class MonitorClient:
         self.close()
 
     def take_reports(self) -> list[FaultReport]:
-        """Take the reports received since the last call, in order."""
+        """Remove and return the reports received since the last call, in order."""
         reports = []
         while self._reports:
             reports.append(self._reports.popleft())
         return reports
 
     def recipe(self, keys: Iterable[Hashable]) -> dict[Any, Mapping[Any, Any]]:
-        """Ask the scheduler for the tasks that make keys again.
+        """Fetch from the scheduler the task graphs that recompute the given keys.
 
-        Returns a graph for each key, with its task and all its ancestors. Keys that depend on
-        scattered data are missing, and so are all keys if the scheduler does not watch.
+        Each graph contains the key's task and all its ancestors. Keys that depend on scattered data
+        are omitted. The result is empty if the fault monitor is not running.
         """
         if not self.is_watching:
             return {}
@@ -104,7 +104,7 @@ class MonitorClient:
         return recipes
 
     def keep(self, keys: Iterable[Hashable], n_replicas: int) -> None:
-        """Keep several replicas of keys until this is closed, if the scheduler watches."""
+        """Maintain replicas of keys until `close`. Does nothing if the monitor is not running."""
         if self.is_watching:
             self.ask("dml_keep", keys=list(keys), n_replicas=n_replicas)
 
@@ -113,49 +113,50 @@ class MonitorClient:
         log_fault(event)
         try:
             self._client.log_event(TOPIC, event.as_message())
-        except REFUSALS as error:
+        except SCHEDULER_ERRORS as error:
             logger.info("event %s of run %s not published: %r", event.kind, self._run_id, error)
 
     def receive(self, message: Mapping[str, Any]) -> None:
-        """Take an event of the scheduler; called in the client's thread."""
-        # Store the event before `unavailable`, so that whoever sees a suspect finds its event.
+        """Handle an event from the scheduler. This runs in the client's event loop thread."""
+        # The event is stored first, so that a reader who sees a suspect also finds its event.
         names = {each.name for each in fields(FaultReport)} & message.keys()
         loss = {name: message[name] for name in names}
         self._reports.append(FaultReport(FaultEvent.from_message(message), **loss))
         self.unavailable = frozenset(message["unavailable"])
 
     def close(self) -> None:
-        """End the watch for this fit; may be called again."""
+        """Unregister this fit from the monitor. This is safe to call more than once."""
         if not self.is_watching:
             return
         self.is_watching = False
         _monitors_of(self._client).discard(self)
         if self._client.status != "running":
-            return  # The scheduler drops the runs of a client that is gone.
+            return  # The scheduler drops the runs of a disconnected client by itself.
         try:
             self.ask("dml_unwatch")
-        except (ClusterError, *REFUSALS) as error:
-            logger.info("run %s could not be signed off: %r", self._run_id, error)
+        except (ClusterError, *SCHEDULER_ERRORS) as error:
+            logger.info("run %s could not be unregistered: %r", self._run_id, error)
 
     def ask(self, request: str, limit_s: float | None = None, **message: Any) -> Any:
-        """Ask the scheduler's fault monitor for something on behalf of this run.
+        """Call a handler of the scheduler's fault monitor on behalf of this run.
 
-        ClusterError says that it refuses or is gone, and TimeoutError that it takes too long.
+        Raises `ClusterError` if the monitor rejects the request or is no longer installed, and
+        `TimeoutError` if it does not reply within ``limit_s`` seconds.
         """
         require_connection(self._client)
         handler = getattr(self._client.scheduler, request)
-        asking = in_loop(self._client, handler(run=self._run_id, **message))
+        future = in_loop(self._client, handler(run=self._run_id, **message))
         try:
-            answer = asking.result(limit_s)
+            reply = future.result(limit_s)
         finally:
-            # Ctrl-C comes this way, too.
-            asking.cancel()
-        if answer is None:
+            # This cancels the request after a timeout, and also after Ctrl-C.
+            future.cancel()
+        if reply is None:
             raise ClusterError(
-                f"run {self._run_id} asked the scheduler's fault monitor for {request}, and there "
-                "is none (any more): it leaves when no fit has needed it for a while"
+                f"run {self._run_id} asked the scheduler's fault monitor for {request}, but the "
+                "monitor is not running: it shuts down when no fit has needed it for a while"
             )
-        return answer
+        return reply
 
     def _open(self, policy: FaultPolicy) -> None:
         monitors = _monitors_of(self._client)
@@ -164,16 +165,16 @@ class MonitorClient:
             try:
                 self._start(policy)
             except ClusterError:
-                # The plugin of an earlier fit may have left when this one relied on it.
+                # An earlier fit's plugin may have removed itself just as we tried to reuse it.
                 self._start(policy)
-        except (ClusterError, *REFUSALS) as error:
+        except (ClusterError, *SCHEDULER_ERRORS) as error:
             monitors.discard(self)
             self._warn(error)
         else:
             self.is_watching = True
 
     def _start(self, policy: FaultPolicy) -> None:
-        # This does nothing if the scheduler has a plugin of this name.
+        # This is a no-op if the scheduler already has a plugin of this name.
         self._client.register_plugin(FaultMonitor(), name=NAME)
         demands = dumps((policy, self._restriction))
         self.unavailable = frozenset(
@@ -190,18 +191,18 @@ class MonitorClient:
         )  # fmt: skip
         self._reports.append(FaultReport(event))
         warnings.warn(
-            f"{evidence}. The fit goes on with Dask's own recovery: a worker that hangs or cannot "
-            "be reached holds it up until distributed.scheduler.worker-ttl (5 minutes), none is "
-            "drained before it is lost, and blocks that live in the cluster's memory alone are "
-            "not made again elsewhere. Have the scheduler run dask_dml "
-            f"{__version__} and take plugins, or say FaultPolicy(monitor=False).",
+            f"{evidence}. The fit continues with Dask's own recovery: a hung or unreachable worker "
+            "stalls it until distributed.scheduler.worker-ttl (5 minutes), workers are not drained "
+            "before they are lost, and blocks that exist only in the cluster's memory are not "
+            f"recomputed elsewhere. Install dask_dml {__version__} on the scheduler and allow "
+            "plugins, or pass FaultPolicy(monitor=False).",
             FaultMonitorWarning,
             stacklevel=4,
         )
 
 
 def _monitors_of(client: Client) -> set[MonitorClient]:
-    """Return the open monitors of a client, which receive the events of its scheduler."""
+    """Return a client's set of open monitors, subscribing to fault events on first use."""
     with _monitors_lock:
         if (known := _monitors.get(client)) is not None:
             return known
@@ -212,26 +213,26 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
                 monitor.receive(event[1])
 
         client.subscribe_topic(FEED, receive)
-    # If this is refused, registering the plugin fails too and tells the reason.
-    with suppress(*REFUSALS):
+    # Errors can be ignored here, because registering the plugin will fail too and report the cause.
+    with suppress(*SCHEDULER_ERRORS):
         import_on_scheduler(client, FaultMonitor.__module__)
     return monitors
 
 
 class FaultLog:
-    """Events of one run since its last round, in the order in which they were reported."""
+    """The fault events of one run since its last round, in the order they were reported."""
 
     def __init__(self, monitor: MonitorClient, run_id: str) -> None:
         self._monitor = monitor
         self._run_id = run_id
         self._events: list[FaultEvent] = []
-        # How many of these are earlier ones, of workers that are not admitted yet.
-        self._n_early = 0
+        # Number of events carried over from earlier rounds, for workers that are not admitted yet.
+        self._n_carried_over = 0
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing was reported since the last round."""
-        return len(self._events) == self._n_early
+        return len(self._events) == self._n_carried_over
 
     def read_monitor(self) -> list[FaultReport]:
         """Add the events that the monitor has reported since the last call."""
@@ -242,7 +243,7 @@ class FaultLog:
     def report(
         self, kind: str, worker: str, evidence: str, action: str, recomputed_blocks: int = 0
     ) -> None:
-        """Add an event that the fit has noticed, and publish it on the cluster."""
+        """Add an event detected by the fit itself, and publish it on the cluster."""
         event = FaultEvent(
             time.time(), kind, worker, evidence, action, 0.0, recomputed_blocks, self._run_id
         )
@@ -252,7 +253,7 @@ class FaultLog:
     def report_worker(
         self, kind: str, worker: str, evidence: str, action: str, recomputed_blocks: int
     ) -> None:
-        """Complete the event that the monitor reported for this worker, or create one."""
+        """Add details to the monitor's event for this worker, or create one if there is none."""
         kinds = _LOSSES if kind in _LOSSES else (kind,)
         for i, event in enumerate(self._events):
             if event.worker == worker and event.kind in kinds:
@@ -265,15 +266,15 @@ class FaultLog:
         self.report(kind, worker, evidence, action, recomputed_blocks)
 
     def take_events(self, extra_s: float, newcomers: Collection[str]) -> tuple[FaultEvent, ...]:
-        """Return the events and forget them.
+        """Remove and return the events.
 
-        ``extra_s`` is the time that the round took longer than usual. The first loss of a worker
-        gets it, or else the first event that makes a round longer. Events of ``newcomers`` are kept
-        until these workers are admitted or refused.
+        ``extra_s`` is how much longer than usual the round took. It is recorded as the cost of the
+        first worker loss or, failing that, of the first event that delays a round. Events about
+        ``newcomers`` are held back until those workers are admitted or rejected.
         """
         events = [event for event in self._events if event.worker not in newcomers]
         self._events = [event for event in self._events if event.worker in newcomers]
-        self._n_early = len(self._events)
+        self._n_carried_over = len(self._events)
         costly = [i for i, event in enumerate(events) if event.kind in _COSTLY]
         if costly:
             first = min(costly, key=lambda i: events[i].kind not in _LOSSES)

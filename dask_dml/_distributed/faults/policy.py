@@ -1,4 +1,4 @@
-"""How a fit deals with workers that fall silent, die or leave, and which workers it may use."""
+"""Settings for fault tolerance, and restrictions on which workers a fit may use."""
 
 from __future__ import annotations
 
@@ -17,54 +17,66 @@ from dask_dml.errors import IncompatibleError
 
 @dataclass(frozen=True)
 class FaultPolicy:
-    """Detectors and their thresholds, retries, speculation and replicas.
+    """Fault tolerance settings: failure detection, retries, speculative execution and replicas.
 
-    A silent worker is first *suspect*: it gets no more tasks, and others do its work as well. It is
-    *dead*, and evicted, if its process is stopped or gone, or if it cannot be reached for long. A
-    worker stays suspect while its nanny reports that it is busy, swapping or in a debugger.
+    An unresponsive worker first becomes *suspect*: it receives no new tasks, and its running tasks
+    are duplicated on other workers. It is declared *dead* and evicted if its process is stopped or
+    has exited, or if it stays unreachable for too long. A worker remains merely suspect while its
+    nanny reports that it is busy, swapping or halted in a debugger.
 
     Parameters
     ----------
     monitor : bool
-        Watch the workers with a plugin on the scheduler. Without it a fit relies on Dask's own
+        Whether to watch the workers with a scheduler plugin. If False, fits rely on Dask's own
         recovery.
     pause_s : float
-        Acceptable silence in addition to the usual interval.
+        Seconds of silence that are tolerated on top of the usual heartbeat interval.
     confirm_s : float
-        Time after which a worker is dead if its nanny sees that its process is stopped.
+        Seconds after which a worker is declared dead if its nanny sees that its process is stopped.
     unreachable_s : float
-        Silence after which a worker is dead if neither it nor its nanny can be reached.
+        Seconds after which a worker is declared dead if neither it nor its nanny can be reached.
     loss_probability : float
-        A worker is drained if it will be lost within 30 s with at least this probability.
+        A worker is drained if its predicted probability of being lost within 30 s is at least this.
     predictor : object, optional
-        Model for that probability, with a method `probabilities`; by default the one that comes
-        with the package.
+        The model that predicts this probability through its `probabilities` method. By default, a
+        pretrained model that ships with the package is used.
     restart : bool
-        Have the nanny of an evicted worker start a new one.
+        Whether the nanny of an evicted worker starts a new one.
     speculation_factor : float
-        A task is a straggler if it takes this many times the median, plus the time to send its
-        blocks to another worker.
+        A task counts as a straggler, and is duplicated, if it takes this many times the median
+        duration plus the time needed to send its blocks to another worker.
     retries : int
-        How often the same blocks may fail in one round, because their workers died or ran out of
-        memory, and be given to another worker. After one failure more, the fit ends with a
-        `FitError`. Tasks of stragglers that are repeated do not count.
+        Number of times that the same blocks are retried within one round after their worker died or
+        ran out of memory. One more failure raises a `FitError`. Duplicates of straggling tasks do
+        not count as retries.
     poison_deaths : int
-        A fit fails if this many workers in a row die while they work on the same block.
+        The fit fails if this many workers in a row die while evaluating the same block.
     replicas : int
-        Number of copies of data that cannot be made again (scattered by the client).
+        Number of copies to keep of data that cannot be recomputed because it was scattered.
     wait_for_workers_s : float
-        Time that a fit waits for workers if there are none, or if all are paused.
+        Seconds that a fit waits if the cluster has no workers or all of them are paused.
 
     Raises
     ------
     TypeError
         If a value has the wrong type.
     ValueError
-        If a threshold is out of range, or contradicts another one.
+        If a threshold is out of range or contradicts another one.
 
     References
     ----------
     Hayashibara et al. 2004 (phi accrual); Das, Gupta & Motivala 2002 (SWIM).
+
+    Examples
+    --------
+    Tolerate longer pauses, and keep two copies of scattered data:
+
+    >>> from dask_dml import FaultPolicy, Runtime
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> policy = FaultPolicy(confirm_s=5.0, replicas=2)
+    >>> model = LogisticRegression(runtime=Runtime(faults=policy))
+    >>> policy.confirm_s, policy.unreachable_s
+    (5.0, 15.0)
     """
 
     monitor: bool = True
@@ -83,39 +95,41 @@ class FaultPolicy:
     def __post_init__(self) -> None:
         for name in ("monitor", "restart"):
             if not isinstance(getattr(self, name), bool):
-                raise TypeError(self._wrong(name, "True or False"))
+                raise TypeError(self._format_error(name, "True or False"))
         for name in ("pause_s", "confirm_s", "unreachable_s", "wait_for_workers_s"):
             self._check_number(name, 0.0, math.inf)
         self._check_number("loss_probability", 0.0, 1.0)
         self._check_number("speculation_factor", 1.0, math.inf)
-        for name, least in (("retries", 0), ("poison_deaths", 1), ("replicas", 1)):
+        for name, minimum in (("retries", 0), ("poison_deaths", 1), ("replicas", 1)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int):
-                raise TypeError(self._wrong(name, "an integer"))
-            if value < least:
-                raise ValueError(self._wrong(name, f"at least {least}"))
+                raise TypeError(self._format_error(name, "an integer"))
+            if value < minimum:
+                raise ValueError(self._format_error(name, f"at least {minimum}"))
         if self.confirm_s > self.unreachable_s:
             raise ValueError(
                 f"FaultPolicy(confirm_s={self.confirm_s}, unreachable_s={self.unreachable_s}): a "
-                "worker that is seen stopped is surer to be dead than one that nobody can reach: "
-                "make confirm_s the smaller one"
+                "worker that is known to be stopped should be declared dead no later than one that "
+                "is merely unreachable: make confirm_s the smaller one"
             )
         if not (self.predictor is None or hasattr(self.predictor, "probabilities")):
-            raise TypeError(self._wrong("predictor", "a model with a method `probabilities`"))
+            raise TypeError(
+                self._format_error("predictor", "a model with a method `probabilities`")
+            )
 
     def _check_number(self, name: str, above: float, below: float) -> None:
         value = getattr(self, name)
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise TypeError(self._wrong(name, "a number"))
+            raise TypeError(self._format_error(name, "a number"))
         if not (math.isfinite(value) and above < value <= below):
             limits = f"above {above:g}" + ("" if math.isinf(below) else f" and at most {below:g}")
-            raise ValueError(self._wrong(name, f"finite, {limits}"))
+            raise ValueError(self._format_error(name, f"finite, {limits}"))
 
-    def _wrong(self, name: str, expected: str) -> str:
+    def _format_error(self, name: str, expected: str) -> str:
         return f"FaultPolicy({name}=...) must be {expected}, got {getattr(self, name)!r}"
 
     def most_patient(self, other: FaultPolicy) -> FaultPolicy:
-        """Combine the policies of two fits on one cluster, with the more patient thresholds.
+        """Combine the policies of two fits on one cluster, using the more lenient thresholds.
 
         The predictor of this policy takes precedence.
         """
@@ -129,42 +143,42 @@ class FaultPolicy:
         return FaultPolicy(**combined)
 
 
-# Annotations of Dask that restrict the workers of a task.
+# The Dask annotations that restrict where a task may run.
 ANNOTATIONS = ("workers", "resources", "allow_other_workers")
 
 
 @dataclass(frozen=True)
 class Restriction:
-    """The restriction of a fit to some workers, as in `dask.annotate`."""
+    """The workers to which `dask.annotate` restricts a fit."""
 
-    workers: tuple[str, ...] = ()  # addresses, names or hosts; empty for any
+    workers: tuple[str, ...] = ()  # addresses, names or hosts; empty means any worker
     # Dask resources that each task needs.
     resources: Mapping[str, float] = field(default_factory=dict)
     allow_other_workers: bool = False  # whether `workers` are only preferred
 
     @classmethod
     def current(cls) -> Self:
-        """Read the annotations that are in force."""
+        """Build the restriction from the currently active Dask annotations."""
         annotations = dask.get_annotations().items()
-        found = {name: value for name, value in annotations if name in ANNOTATIONS}
-        for name, value in found.items():
+        active = {name: value for name, value in annotations if name in ANNOTATIONS}
+        for name, value in active.items():
             if callable(value):
                 raise IncompatibleError(
-                    f"dask.annotate({name}=...) of a function and a fit do not go together, as the "
-                    "fit chooses a worker for each block: give the workers or resources themselves"
+                    f"dask.annotate({name}=...) with a function cannot be used around a fit, which "
+                    "chooses a worker for each block itself: pass the workers or resources directly"
                 )
-        workers = found.get("workers") or ()
+        workers = active.get("workers") or ()
         if isinstance(workers, str | int):
             workers = (workers,)
         return cls(
             tuple(map(str, workers)),
-            dict(found.get("resources") or {}),
-            bool(found.get("allow_other_workers", False)),
+            dict(active.get("resources") or {}),
+            bool(active.get("allow_other_workers", False)),
         )
 
     @property
     def is_strict(self) -> bool:
-        """Whether some workers must not be used."""
+        """Whether the restriction excludes workers, rather than only expressing a preference."""
         return bool(self.resources) or (bool(self.workers) and not self.allow_other_workers)
 
     def __str__(self) -> str:
@@ -172,14 +186,17 @@ class Restriction:
         return f"dask.annotate({', '.join(f'{name}={value!r}' for name, value in given.items())})"
 
     def threads(self, address: str, worker: Mapping[str, Any]) -> int:
-        """Count the tasks that a worker, by its identity, can run at once; 0 if it is excluded."""
+        """Return how many tasks a worker can run at once, or 0 if the worker is excluded.
+
+        ``worker`` is the scheduler's identity dict for the worker.
+        """
         if not (self.allow_other_workers or self.is_named(address, worker)):
             return 0
         threads = int(worker["nthreads"])
-        has = worker.get("resources") or {}
+        available = worker.get("resources") or {}
         for name, needed in self.resources.items():
             if needed > 0:
-                threads = min(threads, int(has.get(name, 0) // needed))
+                threads = min(threads, int(available.get(name, 0) // needed))
         return threads
 
     def allows(self, worker: WorkerState) -> bool:
@@ -187,26 +204,26 @@ class Restriction:
         return not self.is_strict or self.threads(worker.address, worker.identity()) > 0
 
     def is_named(self, address: str, worker: Mapping[str, Any]) -> bool:
-        """Whether `workers` is empty or has this worker."""
+        """Whether `workers` is empty or lists this worker by address, host or name."""
         host = "" if parse_address(address)[0] == "inproc" else get_address_host(address)
         known = {address, parse_address(address)[1], host, str(worker.get("name", ""))}
         return not self.workers or not known.isdisjoint(self.workers)
 
 
 def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
-    """Collect the restrictions under which lazy arrays were made, for `dask.annotate`.
+    """Collect the worker restrictions with which lazy arrays were created, for `dask.annotate`.
 
-    Annotations that are in force now take precedence.
+    Currently active annotations take precedence, so their names are omitted.
     """
-    found: dict[str, Any] = {}
-    open_names = set(ANNOTATIONS) - dask.get_annotations().keys()
+    annotations: dict[str, Any] = {}
+    unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()
     for layer in (layer for array in arrays for layer in array.dask.layers.values()):
-        for name in open_names & (layer.annotations or {}).keys():
+        for name in unset_names & (layer.annotations or {}).keys():
             value = layer.annotations[name]
-            if found.setdefault(name, value) != value:
+            if annotations.setdefault(name, value) != value:
                 raise IncompatibleError(
-                    f"the data was made under dask.annotate({name}=...) of {found[name]!r} and of "
-                    f"{value!r}, and a fit takes one of them: put dask.annotate around fit, or "
-                    "give X.persist() and y.persist()"
+                    f"the data was made under dask.annotate({name}=...) with both "
+                    f"{annotations[name]!r} and {value!r}, but a fit can use only one: put "
+                    "dask.annotate around fit, or pass X.persist() and y.persist()"
                 )
-    return found
+    return annotations

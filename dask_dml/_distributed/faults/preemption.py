@@ -1,7 +1,7 @@
-"""Asks the cloud whether it is about to take this machine away.
+"""Polls the cloud provider for a notice that this machine is about to be preempted.
 
-Each cloud answers through a metadata service at a link-local address. Elsewhere that address may
-belong to anybody, so it is contacted only if the machine shows that it is a cloud VM.
+Each provider serves these notices from a metadata service at a link-local address. Outside a cloud,
+that address could belong to anyone, so it is only contacted if the machine looks like a cloud VM.
 
 References
 ----------
@@ -33,8 +33,8 @@ from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 METADATA_URL = "http://169.254.169.254"
 DMI_FOLDER = Path("/sys/class/dmi/id")
-# Text in a DMI field or, for sandboxes that hide DMI, in an environment variable, that only the
-# VMs of one provider have. Credentials and regions prove nothing, since laptops have them too.
+# Strings that identify a provider's VMs, in a DMI field or, for sandboxes that hide DMI, in an
+# environment variable. Credentials and regions are not used, since laptops have them too.
 DMI_EVIDENCE = (
     ("aws", "sys_vendor", "Amazon EC2"),
     ("aws", "bios_version", "amazon"),  # instances on Xen
@@ -45,31 +45,31 @@ ENVIRONMENT_EVIDENCE = (
     ("aws", "AWS_EXECUTION_ENV", "EC2"),
     ("azure", "AZ_BATCH_NODE_ID", ""),
 )
-MOST_BYTES = 65_536
+_MAX_BODY_BYTES = 65_536
 WORD = re.compile(r"[\w.=+/-]{1,1024}")
 
-# The usual time from the notice to the end of the machine.
+# Typical time between a notice and the shutdown of the machine, in seconds.
 AWS_WARNING_S = 120.0
 GOOGLE_WARNING_S = 30.0
 AZURE_ENDS = frozenset({"Preempt", "Terminate", "Redeploy", "Reboot"})
 
-# Seconds until all providers are asked again if none answered; doubled each time.
+# If no provider responds, polling backs off exponentially between these two delays, in seconds.
 FIRST_PAUSE_S = 60.0
 LONGEST_PAUSE_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class PreemptionNotice:
-    """A cloud's announcement that it will take this machine away."""
+    """A cloud provider's announcement that this machine will be preempted."""
 
     source: str  # one of "aws", "google", "azure"
-    # Time since the epoch. If the provider gives none, its usual warning time is assumed.
+    # Unix time of the shutdown. If the provider gives none, its typical notice period is assumed.
     deadline_s: float
-    detail: str  # text for people
+    detail: str  # human-readable description
 
 
 def detect_provider() -> str:
-    """Return the cloud that this machine belongs to, or "none", without using the network."""
+    """Return this machine's cloud provider, or "none", without using the network."""
     for provider, field, text in DMI_EVIDENCE:
         with suppress(OSError):
             if text in (DMI_FOLDER / field).read_text(errors="replace"):
@@ -81,15 +81,15 @@ def detect_provider() -> str:
 
 
 class PreemptionWatch:
-    """Watches for a preemption notice of this machine's cloud.
+    """Polls the cloud's metadata service for a preemption notice.
 
-    - ``provider``, one of "auto", "aws", "google", "azure", "none": "auto" is that of
-      `detect_provider`, or with a ``base_url`` whichever answers there; "none" never asks.
-    - ``base_url``: address of the metadata service, if it is not the usual one.
-    - ``timeout_s``: time limit of a request.
-    - ``heed_rebalance``: treat Amazon's rebalance recommendations, which announce a higher risk, as
-      notices.
-    - ``clock``: seconds since the epoch.
+    - ``provider``: "auto", "aws", "google", "azure" or "none". "auto" uses `detect_provider`, or
+      tries every provider if ``base_url`` is given. "none" disables polling.
+    - ``base_url``: address of the metadata service, if it differs from the standard one.
+    - ``timeout_s``: timeout of each request.
+    - ``heed_rebalance``: whether to treat EC2 rebalance recommendations, which signal an elevated
+      risk of interruption, as notices.
+    - ``clock``: a function that returns the Unix time.
     """
 
     def __init__(
@@ -111,36 +111,36 @@ class PreemptionWatch:
         self._url = (base_url or METADATA_URL).rstrip("/")
         if urlsplit(self._url).scheme not in {"http", "https"} or not urlsplit(self._url).netloc:
             raise ValueError(
-                f"PreemptionWatch(base_url={base_url!r}) must be an address as http://host:port"
+                f"PreemptionWatch(base_url={base_url!r}) must be an address like http://host:port"
             )
         self._timeout_s = timeout_s
         self._clock = clock
         self._providers = {n: read for n, read in PROVIDERS.items() if provider in ("auto", n)}
         if heed_rebalance and "aws" in self._providers:
             self._providers["aws"] = partial(_read_aws, heed_rebalance=True)
-        self.source = ""  # the provider that was found; empty when there is none (yet)
-        self._ask_after_s = -math.inf
+        self.source = ""  # the provider that responded; empty until one does
+        self._next_poll_s = -math.inf
         self._pause_s = FIRST_PAUSE_S
 
     async def poll(self) -> PreemptionNotice | None:
-        """Ask the metadata service; returns None if it has no notice, or does not answer."""
+        """Query the metadata service. Returns None if it has no notice or does not respond."""
         now_s = self._clock()
-        if now_s < self._ask_after_s:
+        if now_s < self._next_poll_s:
             return None
         for name in [self.source] if self.source else self._providers:
-            notices = await self._providers[name](self._ask, now_s)
+            notices = await self._providers[name](self._send, now_s)
             if notices is not None:
                 self.source = name
                 return notices[0] if notices else None
         if not self.source:
-            self._ask_after_s = now_s + self._pause_s
+            self._next_poll_s = now_s + self._pause_s
             self._pause_s = min(2.0 * self._pause_s, LONGEST_PAUSE_S)
         return None
 
-    async def _ask(self, path: str, headers: dict[str, str], method: str = "GET") -> HTTPResponse:
-        """Send a request; returns an answer of any HTTP status, 599 if there is none."""
-        # This client ignores proxies of the environment.
-        client = SimpleAsyncHTTPClient(force_instance=True, max_body_size=MOST_BYTES)
+    async def _send(self, path: str, headers: dict[str, str], method: str = "GET") -> HTTPResponse:
+        """Send a request and return the response, with status 599 if the request failed."""
+        # This client ignores proxy settings in the environment.
+        client = SimpleAsyncHTTPClient(force_instance=True, max_body_size=_MAX_BODY_BYTES)
         request = HTTPRequest(
             self._url + path,
             method,
@@ -148,7 +148,7 @@ class PreemptionWatch:
             body=None if method == "GET" else b"",
             connect_timeout=self._timeout_s,
             request_timeout=self._timeout_s,
-            # Redirects come from captive portals, and never from a metadata service.
+            # A metadata service never redirects, so a redirect would come from a captive portal.
             follow_redirects=False,
         )
         try:
@@ -160,84 +160,84 @@ class PreemptionWatch:
 
 
 # Sends a request to the metadata service, given its path, headers and method.
-Ask = Callable[..., Awaitable[HTTPResponse]]
-# The notices of a provider, or None if the metadata service is of another one.
+SendRequest = Callable[..., Awaitable[HTTPResponse]]
+# A provider's current notices, or None if the metadata service belongs to a different provider.
 Notices = list[PreemptionNotice] | None
 
 
-async def _read_aws(ask: Ask, now_s: float, heed_rebalance: bool = False) -> Notices:
+async def _read_aws(send: SendRequest, now_s: float, heed_rebalance: bool = False) -> Notices:
     lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-    if not (token := _word(await ask("/latest/api/token", lifetime, "PUT"))):
+    if not (token := _read_token(await send("/latest/api/token", lifetime, "PUT"))):
         return None
     session = {"X-aws-ec2-metadata-token": token}
-    said = _json_object(await ask("/latest/meta-data/spot/instance-action", session))
-    if "action" in said:
-        deadline_s = _epoch_s(said.get("time"), now_s + AWS_WARNING_S)
-        detail = f"spot instance-action: {said['action']} at {said.get('time')}"
+    body = _json_object(await send("/latest/meta-data/spot/instance-action", session))
+    if "action" in body:
+        deadline_s = _epoch_s(body.get("time"), now_s + AWS_WARNING_S)
+        detail = f"spot instance-action: {body['action']} at {body.get('time')}"
         return [PreemptionNotice("aws", deadline_s, detail)]
     if heed_rebalance:
         path = "/latest/meta-data/events/recommendations/rebalance"
-        if since := _json_object(await ask(path, session)).get("noticeTime"):
+        if since := _json_object(await send(path, session)).get("noticeTime"):
             deadline_s = _epoch_s(since, now_s) + AWS_WARNING_S
             return [PreemptionNotice("aws", deadline_s, f"rebalance recommendation of {since}")]
     return []
 
 
-async def _read_google(ask: Ask, now_s: float) -> Notices:
+async def _read_google(send: SendRequest, now_s: float) -> Notices:
     path = "/computeMetadata/v1/instance/preempted"
-    answer = await ask(path, {"Metadata-Flavor": "Google"})
-    if answer.headers.get("Metadata-Flavor") != "Google":
+    response = await send(path, {"Metadata-Flavor": "Google"})
+    if response.headers.get("Metadata-Flavor") != "Google":
         return None
-    if _word(answer) != "TRUE":
+    if _read_token(response) != "TRUE":
         return []
     return [PreemptionNotice("google", now_s + GOOGLE_WARNING_S, "preempted: TRUE")]
 
 
-async def _read_azure(ask: Ask, now_s: float) -> Notices:
+async def _read_azure(send: SendRequest, now_s: float) -> Notices:
     header = {"Metadata": "true"}
     path = "/metadata/instance/compute/name?api-version=2020-09-01&format=text"
-    if not (machine := _word(await ask(path, header))):
+    if not (machine := _read_token(await send(path, header))):
         return None
-    # The events are those of all machines of a set. The first answer may take minutes.
+    # The events cover all machines in the same set, and the first response may take minutes.
     path = "/metadata/scheduledevents?api-version=2020-07-01"
     notices = []
-    for event in _json_object(await ask(path, header)).get("Events") or ():
+    for event in _json_object(await send(path, header)).get("Events") or ():
         if event.get("EventType") in AZURE_ENDS and machine in (event.get("Resources") or ()):
-            # An event that has started has no time.
+            # `NotBefore` is empty once the event has started.
             start = event.get("NotBefore")
             detail = f"{event['EventType']} of {machine}, not before {start or 'now'}"
             notices.append(PreemptionNotice("azure", _epoch_s(start, now_s), detail))
     return notices
 
 
-PROVIDERS: dict[str, Callable[[Ask, float], Awaitable[Notices]]] = {
+PROVIDERS: dict[str, Callable[[SendRequest, float], Awaitable[Notices]]] = {
     "aws": _read_aws,
     "google": _read_google,
     "azure": _read_azure,
 }
 
 
-def _word(answer: HTTPResponse) -> str:
-    """Return the word in an answer; empty if it is something else, such as a web page."""
-    text = answer.body.decode("utf-8", errors="replace").strip()
-    return text if answer.code == 200 and WORD.fullmatch(text) else ""
+def _read_token(response: HTTPResponse) -> str:
+    """Return the response body if it is a single token, or "" otherwise, as for a web page."""
+    text = response.body.decode("utf-8", errors="replace").strip()
+    return text if response.code == 200 and WORD.fullmatch(text) else ""
 
 
-def _json_object(answer: HTTPResponse) -> Mapping[str, Any]:
-    """Return the JSON object in an answer; empty if there is none."""
+def _json_object(response: HTTPResponse) -> Mapping[str, Any]:
+    """Parse the response body as a JSON object, or return an empty dict if it is not one."""
     try:
-        said = json.loads(answer.body) if answer.code == 200 else {}
+        body = json.loads(response.body) if response.code == 200 else {}
     except ValueError:
         return {}
-    return said if isinstance(said, dict) else {}
+    return body if isinstance(body, dict) else {}
 
 
-def _epoch_s(text: Any, otherwise_s: float) -> float:
-    """Convert an ISO 8601 or RFC 1123 time to seconds since the epoch; UTC is the default zone."""
+def _epoch_s(text: Any, default_s: float) -> float:
+    """Parse an ISO 8601 or RFC 1123 time as Unix time, assuming UTC if it has no time zone."""
     for parse in (datetime.fromisoformat, parsedate_to_datetime):
         try:
             when = parse(text)
         except (TypeError, ValueError):
             continue
         return (when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
-    return otherwise_s
+    return default_s

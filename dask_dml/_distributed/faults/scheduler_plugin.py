@@ -1,13 +1,13 @@
-"""The fault monitor, a plugin on the scheduler that watches the workers while fits run.
+"""The fault monitor, a scheduler plugin that watches the workers while fits are running.
 
-It passes Dask's heartbeats and the workers' answers to `Membership`, which decides, and carries out
-the decisions. Events are published on two topics, `TOPIC` for people and `FEED` for fits. When no
-fit has needed it for 30 s, the monitor removes itself and its helper plugins from the cluster.
+The monitor passes Dask's heartbeats and the results of probes to `FailureDetector`, and executes
+the detector's decisions. Events are published on two topics: `TOPIC` for users and `FEED` for fits.
+After 30 s without a fit, the monitor removes itself and its helper plugins from the cluster.
 
-Dask gives up on a task when more than ``distributed.scheduler.allowed-failures`` workers died while
-they had it, whether or not the task was to blame. A fit counts for itself (see `_distributed`),
-so the monitor sets Dask's count when a task of a fit begins: Dask repeats a first attempt once, and
-later ones never. Evicted and drained workers do not count.
+Dask fails a task once more than ``distributed.scheduler.allowed-failures`` workers have died while
+it was assigned to them, whether or not the task was to blame. Fits manage their own retries (see
+`retries`), so the monitor presets Dask's counter when a fit's task starts: Dask then retries a
+first attempt once, and never retries later attempts. Evicted and drained workers do not count.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 from distributed.protocol.pickle import dumps, loads
 from distributed.scheduler import WorkerState, heartbeat_interval
 
-from dask_dml._asynchronous.membership import Directory
+from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._asynchronous.transport.message import decode, encode
 from dask_dml._distributed.faults.detector import (
     PROBE_S,
@@ -40,31 +40,32 @@ from dask_dml._distributed.faults.detector import (
     Action,
     Drain,
     Evict,
-    Gauge,
+    FailureDetector,
     Inquire,
-    Membership,
+    MemoryGauge,
     Recover,
     Suspect,
     packaged_predictor,
 )
 from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.worker_plugins import Helpers
-from dask_dml._distributed.rpc import Answer, RoundCall, forward_call
+from dask_dml._distributed.rpc import RoundRequest, RPCResult, forward_rpc
 from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
-from dask_dml._engine.fault_events import GRAVE, STEPS, TOPIC, FaultEvent
+from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC, WARNING_KINDS, FaultEvent
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
 NAME = "dml-fault-monitor"
-# Fits have a topic of their own, since a client can have only one handler for each topic.
+# Fits use a separate topic because a client can have only one handler per topic.
 FEED = "dml-faults-feed"
-# Seconds that the monitor stays after the last fit.
+# Seconds for which the monitor stays installed after the last fit has ended.
 LINGER_S = 30.0
-# Seconds that a nanny has to tell the state of its worker's process.
-_ANSWER_S = 2.0
-# Seconds that a nanny has to start another worker, tried 20 times since it may be unreachable.
+# Timeout for a nanny to report the state of its worker's process, in seconds.
+_INSPECT_TIMEOUT_S = 2.0
+# Timeout for a nanny to restart its worker. The request is retried because the nanny may be
+# temporarily unreachable.
 _RESTART_S = 60.0
 _RESTART_TIMES = 20
 _RETRY_S = 3.0
@@ -75,38 +76,38 @@ class _Run:
     client: str
     policy: FaultPolicy
     restriction: Restriction
-    # The members of each phase that trains out of step.
-    directories: dict[int, Directory] = field(default_factory=dict)
+    # The rendezvous of each asynchronous or peer-to-peer training phase, by phase number.
+    rendezvous_by_phase: dict[int, Rendezvous] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class _Watched:
-    """A worker that some run may use."""
+    """The monitor's record of a worker that at least one run may use."""
 
     n_threads: int
-    gauge: Gauge = field(default_factory=Gauge)
+    gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
-    # Kinds of tasks that the worker has finished, whose code it has imported and compiled.
+    # Kinds of tasks that the worker has completed, so their code is already imported and compiled.
     known_kinds: set[str] = field(default_factory=set)
     has_notice: bool = False  # its machine will be preempted
-    is_paused: bool = False  # by `_pause`, and not by itself
-    is_closing: bool = False  # it told the scheduler that it closes
+    is_paused: bool = False  # paused by the monitor, as opposed to by its own memory limit
+    is_closing: bool = False  # it has notified the scheduler that it is closing
     # Kind and evidence of the event to publish when the worker is removed on request.
     reason: tuple[str, str] = ("worker-left", "retired on request")
 
 
 def log_fault(event: FaultEvent) -> None:
-    """Log an event, as a warning if it is grave."""
-    level = logging.WARNING if event.kind in GRAVE else logging.INFO
+    """Log a fault event, as a warning if it is severe."""
+    level = logging.WARNING if event.kind in WARNING_KINDS else logging.INFO
     subject = f"{event.kind} {event.worker}".strip()
     logger.log(level, "%s: %s; %s", subject, event.evidence, event.action)
 
 
 class FaultMonitor(SchedulerPlugin):
-    """Watches the workers of a cluster for all fits on it, and ``linger_s`` after the last one.
+    """Watches a cluster's workers on behalf of all fits, until ``linger_s`` after the last one.
 
-    Its methods ``dml_...`` are handlers of the scheduler. Fits never get None from them, since that
-    is Dask's answer if there is no such handler.
+    The ``dml_*`` methods are registered as scheduler handlers. Those called by fits never return
+    None, because Dask replies with None when a handler does not exist.
     """
 
     name = NAME
@@ -118,15 +119,15 @@ class FaultMonitor(SchedulerPlugin):
     # -- start and end ----------------------------------------------------------------------
 
     async def start(self, scheduler: Scheduler) -> None:
-        """Start the monitor. This never yields, so two fits that begin together start only one."""
+        """Start the monitor. This never awaits, so concurrent fits cannot start two monitors."""
         self._scheduler = scheduler
         self._runs: dict[str, _Run] = {}
         self._workers: dict[str, _Watched] = {}
-        # Dask logs how a worker was removed before it calls `remove_worker`: whether that was
-        # expected, and the tasks that the worker had.
+        # For each worker being removed: whether the removal was expected, and the worker's tasks.
+        # Dask logs these details just before it calls `remove_worker`.
         self._removals: dict[str, tuple[bool, Iterable[Hashable]]] = {}
         self._policy = FaultPolicy()
-        self._membership = Membership(self._policy, is_starting=self._is_starting)
+        self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
         self._helpers = Helpers(scheduler)
         self._replicas = KeepReplicas(scheduler)
         self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_")}
@@ -135,16 +136,18 @@ class FaultMonitor(SchedulerPlugin):
         self._linger()
 
     async def before_close(self) -> None:
-        """Stop, because the scheduler closes."""
-        self._leave()
+        """Stop the monitor when the scheduler closes."""
+        self._uninstall()
         self._helpers.stop()
 
     def _linger(self) -> None:
-        self._leave_at = asyncio.get_running_loop().call_later(self.linger_s, self._leave)
+        self._uninstall_timer = asyncio.get_running_loop().call_later(
+            self.linger_s, self._uninstall
+        )
 
-    def _leave(self) -> None:
-        """Remove everything from the cluster."""
-        self._leave_at.cancel()
+    def _uninstall(self) -> None:
+        """Remove the monitor, its handlers and its helper plugins from the cluster."""
+        self._uninstall_timer.cancel()
         self._watching.cancel()
         scheduler = self._scheduler
         if scheduler.plugins.get(self.name) is self:
@@ -159,62 +162,67 @@ class FaultMonitor(SchedulerPlugin):
     # -- requests of fits -------------------------------------------------------------------
 
     def dml_watch(self, run: str, client: str, version: str, demands: bytes) -> list[str]:
-        """Watch the workers for a run, until `dml_unwatch` or until its client is gone.
+        """Watch the workers for a run, until `dml_unwatch` is called or the client disconnects.
 
-        ``demands`` has its pickled `FaultPolicy` and `Restriction`. Returns the workers that the
-        fit must not use.
+        ``demands`` is the run's pickled `FaultPolicy` and `Restriction`. Returns the workers that
+        the fit must not use.
         """
         if version != __version__:
             raise ClusterError(
                 f"the scheduler has dask_dml {__version__} and run {run} comes from {version}: "
-                "have the same version on both"
+                "install the same version on both"
             )
         if client not in self._scheduler.clients:
             raise ClusterError(f"run {run} comes from {client}, which has left this scheduler")
         self._runs[run] = _Run(client, *loads(demands))
-        self._leave_at.cancel()
+        self._uninstall_timer.cancel()
         for worker in self._scheduler.workers:
             if worker not in self._workers:
                 self._watch_worker(worker)
-        # Subscribing here and not from the client loses no event after this answer.
+        # Subscribing here, rather than from the client, ensures that no event after this reply is
+        # missed.
         self._scheduler.subscribe_topic(FEED, client)
         self._adapt()
-        for suspect in self._membership.suspects:
+        for suspect in self._detector.suspects:
             self._pause(suspect)
         return self._unavailable
 
     def dml_unwatch(self, run: str) -> bool:
-        """End the watch for a run."""
-        self._find_run(run)
+        """Stop watching the workers on behalf of a run."""
+        self._get_run(run)
         self._drop([run])
         return True
 
     def dml_recipe(self, run: str, keys: Sequence[Any]) -> bytes:
-        """Return the tasks that make each key again; keys made from scattered data are left out."""
-        self._find_run(run)
-        recipes = {key: tasks for key in keys if (tasks := self._find_ancestors(key)) is not None}
+        """Return the pickled graphs that recompute keys, except keys based on scattered data."""
+        self._get_run(run)
+        recipes = {
+            key: tasks for key in keys if (tasks := self._collect_ancestors(key)) is not None
+        }
         return bytes(dumps(recipes))
 
     def dml_keep(self, run: str, keys: Sequence[Any], n_replicas: int) -> bool:
-        """Keep several replicas of keys for as long as the run is watched."""
-        self._replicas.keep(run, keys, n_replicas, self._find_run(run).restriction.allows)
+        """Maintain ``n_replicas`` copies of each key for as long as the run is watched."""
+        self._replicas.keep(run, keys, n_replicas, self._get_run(run).restriction.allows)
         return True
 
-    async def dml_call(self, run: str, call: tuple[Any, ...]) -> list[Answer]:
-        """Forward a `RoundCall` to its workers; see `_distributed.rpc`."""
-        received = RoundCall(*call)
-        below = {w: shards for w, shards in received.below.items() if w in self._helpers.equipped}
-        return await forward_call(self._scheduler.rpc, received._replace(below=below))
+    async def dml_call(self, run: str, call: tuple[Any, ...]) -> list[RPCResult]:
+        """Forward a `RoundRequest` to the workers; see `rpc`."""
+        request = RoundRequest(*call)
+        subtree = {
+            w: shards for w, shards in request.subtree.items() if w in self._helpers.equipped
+        }
+        return await forward_rpc(self._scheduler.rpc, request._replace(subtree=subtree))
 
     def dml_directory(self, run: str, phase: int, message: bytes) -> bytes:
-        """Answer a member of a fit that is not in step; see `Directory`."""
-        directory = self._find_run(run).directories.setdefault(phase, Directory())
+        """Handle a peer's message to the `Rendezvous` of a training phase."""
+        rendezvous = self._get_run(run).rendezvous_by_phase.setdefault(phase, Rendezvous())
         request = decode(message)
         if "steps" in request.values:
-            self._scheduler.log_event(STEPS, {"run": run, **request.values})
-        return encode(directory.handle(request))
+            self._scheduler.log_event(STEPS_TOPIC, {"run": run, **request.values})
+        return encode(rendezvous.handle(request))
 
-    def _find_run(self, run: str) -> _Run:
+    def _get_run(self, run: str) -> _Run:
         if run not in self._runs:
             watched = ", ".join(sorted(self._runs)) or "none"
             raise ClusterError(
@@ -222,28 +230,28 @@ class FaultMonitor(SchedulerPlugin):
             )
         return self._runs[run]
 
-    def _find_ancestors(self, key: Any) -> dict[Any, Any] | None:
-        """Collect a task with all its ancestors; None if one of them is scattered data."""
-        found: dict[Any, Any] = {}
+    def _collect_ancestors(self, key: Any) -> dict[Any, Any] | None:
+        """Return a task and all its ancestors, or None if any of them is scattered data."""
+        graph: dict[Any, Any] = {}
         pending = [key]
         while pending:
             key = pending.pop()
-            if key in found:
+            if key in graph:
                 continue
             task = self._scheduler.tasks.get(key)
             if task is None or task.run_spec is None:
                 return None
-            found[key] = task.run_spec
+            graph[key] = task.run_spec
             pending += [dependency.key for dependency in task.dependencies]
-        return found
+        return graph
 
     @property
     def _unavailable(self) -> list[str]:
         """The workers that fits must not use."""
-        return sorted(self._membership.suspects | self._membership.draining)
+        return sorted(self._detector.suspects | self._detector.draining)
 
     def _drop(self, runs: Collection[str]) -> None:
-        """End the watch for some runs."""
+        """Stop watching the workers on behalf of the given runs."""
         clients = set()
         for name in runs:
             run = self._runs.pop(name)
@@ -259,11 +267,11 @@ class FaultMonitor(SchedulerPlugin):
             self._linger()
 
     def _adapt(self) -> None:
-        """Take the most patient thresholds of all runs, and the interval of Dask's heartbeats."""
+        """Give the detector the most lenient thresholds of all runs and the heartbeat interval."""
         if self._runs:
             policy = reduce(FaultPolicy.most_patient, (run.policy for run in self._runs.values()))
             self._policy = replace(policy, predictor=policy.predictor or packaged_predictor())
-        self._membership.adapt(self._policy, heartbeat_interval(len(self._scheduler.workers)))
+        self._detector.adapt(self._policy, heartbeat_interval(len(self._scheduler.workers)))
 
     # -- hooks of the scheduler -------------------------------------------------------------
 
@@ -272,36 +280,38 @@ class FaultMonitor(SchedulerPlugin):
         self._watch_worker(worker)
         self._adapt()
         if worker in self._workers:
-            self.publish("worker-joined", worker, "new with the scheduler", "watched from now on")
+            self.publish(
+                "worker-joined", worker, "registered with the scheduler", "watched from now on"
+            )
 
     def _watch_worker(self, worker: str) -> None:
-        """Watch a worker, if some run may use it."""
+        """Start watching a worker if at least one run may use it."""
         ws = self._scheduler.workers[worker]
         if any(run.restriction.allows(ws) for run in self._runs.values()):
             self._workers[worker] = _Watched(ws.nthreads)
-            self._membership.add_worker(worker, time.monotonic())
+            self._detector.add_worker(worker, time.monotonic())
             self._helpers.install(worker, ws.nanny)
 
     def remove_worker(
         self, scheduler: Scheduler, worker: str, *, stimulus_id: str, **kwargs: Any
     ) -> None:
-        """Publish that a worker is gone, and why; Dask has dealt with its tasks."""
+        """Publish that a worker has left, and why. Dask has already rescheduled its tasks."""
         is_expected, processing = self._removals.pop(worker, (False, ()))
         watched = self._workers.pop(worker, None)
         if watched is None:
             return
         self._helpers.equipped.discard(worker)
-        self._membership.remove_worker(worker)
+        self._detector.remove_worker(worker)
         for run in self._runs.values():
-            for directory in run.directories.values():
-                directory.remove_worker(worker)
+            for rendezvous in run.rendezvous_by_phase.values():
+                rendezvous.remove_worker(worker)
         self._adapt()
         is_lost = not (is_expected or watched.is_closing)
         if is_lost:
-            after_notice = ", after a notice of preemption" if watched.has_notice else ""
+            after_notice = ", after a preemption notice" if watched.has_notice else ""
             kind, evidence = "worker-lost", _explain_loss(stimulus_id) + after_notice
         elif not is_expected:
-            kind, evidence = "worker-left", "it said that it was closing"
+            kind, evidence = "worker-left", "it reported that it was closing"
         else:
             kind, evidence = watched.reason
         tasks = scheduler.tasks
@@ -311,18 +321,18 @@ class FaultMonitor(SchedulerPlugin):
             key=lambda key: (tasks[key].priority or ()) if key in tasks else (),
         )
         self.publish(
-            kind, worker, evidence, "its tasks are done by others", processing=tuple(ours),
+            kind, worker, evidence, "its tasks go to other workers", processing=tuple(ours),
             blamed=is_lost and not watched.has_notice, threads=watched.n_threads,
         )  # fmt: skip
 
     def remove_client(self, scheduler: Scheduler, client: str) -> None:
-        """End the watch for the runs of a client that is gone."""
+        """Stop watching on behalf of the runs of a client that has disconnected."""
         self._drop([name for name, run in self._runs.items() if run.client == client])
 
     def transition(
         self, key: Any, start: str, finish: str, *args: Any, stimulus_id: str, **kwargs: Any
     ) -> None:
-        """Set Dask's count of deaths for tasks of fits, and note the kinds of tasks that ended."""
+        """Preset Dask's failure counter for fit tasks, and record the kinds that have finished."""
         if not ("processing" in (start, finish) and self._runs and is_ours(key)):
             return
         if start == "processing" and finish == "memory":
@@ -334,7 +344,7 @@ class FaultMonitor(SchedulerPlugin):
             task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
 
     def log_event(self, topic: str, msg: Any) -> None:
-        """Read in Dask's own events how a worker leaves; the hook `remove_worker` does not say."""
+        """Learn how a worker is leaving from Dask's event log, as `remove_worker` is not told."""
         if not isinstance(msg, dict):
             return
         action = msg.get("action")
@@ -346,17 +356,17 @@ class FaultMonitor(SchedulerPlugin):
     # -- watching ---------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Have the workers judged at every tick, while there are fits."""
+        """Run the failure detector at every tick while any fit is active."""
         while True:
             await asyncio.sleep(TICK_S)
             if self._runs:
                 self._read_heartbeats()
-                self._act(self._membership.tick(time.monotonic()))
+                self._execute(self._detector.tick(time.monotonic()))
                 self._run_stranded()
 
     def _read_heartbeats(self) -> None:
-        """Report the heartbeats that Dask's scheduler has received since the last tick."""
-        # Dask notes the time of a heartbeat by the clock of the day.
+        """Pass the heartbeats that the scheduler received since the last tick to the detector."""
+        # Dask timestamps heartbeats with the wall clock, but the detector uses a monotonic clock.
         offset_s = time.monotonic() - time.time()
         for worker, watched in self._workers.items():
             ws = self._scheduler.workers.get(worker)
@@ -365,13 +375,13 @@ class FaultMonitor(SchedulerPlugin):
             watched.heard_s = ws.last_seen
             heard_s = ws.last_seen + offset_s
             telemetry = watched.gauge.read(heard_s, ws.metrics["memory"], ws.memory_limit)
-            self._act(self._membership.record_heartbeat(worker, heard_s, telemetry))
+            self._execute(self._detector.record_heartbeat(worker, heard_s, telemetry))
 
     def _run_stranded(self) -> None:
-        """Run tasks that lost their preferred worker while no other was running.
+        """Reschedule tasks that lost their preferred worker while no other worker was running.
 
-        Dask leaves them waiting when others come: it forgets that these may have the tasks too.
-        Some make the data of a fit, so all are looked at, and not only those of fits.
+        Dask leaves such tasks waiting when new workers join, even though their restrictions are
+        loose. All tasks are checked, not only those of fits, since others may compute a fit's data.
         """
         scheduler = self._scheduler
         stranded = [task.key for task in scheduler.unrunnable if task.loose_restrictions]
@@ -379,26 +389,26 @@ class FaultMonitor(SchedulerPlugin):
             scheduler.transitions(dict.fromkeys(stranded, "processing"), "dml-stranded")
 
     def _is_starting(self, worker: str) -> bool:
-        """Whether a worker does something for the first time, so that it imports and compiles."""
+        """Whether a worker may be importing and compiling, as it runs a new kind of task."""
         known = self._workers[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
         return not (known and {kind_of(t.key) for t in tasks if is_ours(t.key)} <= known)
 
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
-        """Take a worker's report that its machine will be preempted at `deadline_s` of the epoch.
+        """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.
 
-        Returns False if no run depends on the worker now; the worker then repeats its report.
+        Returns False if no run currently uses the worker, in which case it will report again.
         """
         if not self._runs or worker not in self._workers:
             return False
         self._workers[worker].has_notice = True
         left_s = max(deadline_s - time.time(), 0.0)
-        self._act(self._membership.record_notice(worker, left_s, f"{source} ({detail})"))
+        self._execute(self._detector.record_notice(worker, left_s, f"{source} ({detail})"))
         return True
 
     def dml_stopped(self, worker: str, stopped_s: float) -> None:
-        """Take a nanny's report that its worker's process has been stopped for some seconds."""
-        self._report(self._membership.record_stop, worker, stopped_s)
+        """Handle a nanny's report that its worker has been stopped for ``stopped_s`` seconds."""
+        self._report(self._detector.record_stop, worker, stopped_s)
 
     async def _probe(self, worker: str, through: str | None) -> None:
         """Ping a worker, directly or through another one."""
@@ -409,25 +419,27 @@ class FaultMonitor(SchedulerPlugin):
                 through, "dml_probe", PROBE_S, address=worker, timeout_s=0.8 * PROBE_S
             )
         else:
-            return  # The other one's silence would say nothing about the worker.
-        self._report(self._membership.record_probe, worker, through, is_answered)
+            return  # The relay lacks our plugin, so a failed probe would be meaningless.
+        self._report(self._detector.record_probe, worker, through, is_answered)
 
     async def _inspect(self, worker: str) -> None:
         """Ask a worker's nanny for the state of the process."""
         ws = self._scheduler.workers.get(worker)
         if ws is not None and ws.nanny in self._helpers.equipped:
-            answer = await self._helpers.ask(ws.nanny, "dml_inspect", _ANSWER_S, worker=worker)
-            state = answer if isinstance(answer, str) else "unknown"
-            self._report(self._membership.record_process, worker, state)
+            reply = await self._helpers.ask(
+                ws.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
+            )
+            state = reply if isinstance(reply, str) else "unknown"
+            self._report(self._detector.record_process, worker, state)
 
     def _report(self, record: Callable[..., list[Action]], *report: Any) -> None:
-        """Report a finding to `Membership`, and carry out its verdicts, while there are fits."""
+        """Pass an observation to the detector and execute its verdicts, if any fit is active."""
         if self._runs:
-            self._act(record(*report, time.monotonic()))
+            self._execute(record(*report, time.monotonic()))
 
     # -- carrying out verdicts --------------------------------------------------------------
 
-    def _act(self, actions: Iterable[Action]) -> None:
+    def _execute(self, actions: Iterable[Action]) -> None:
         spawn = self._helpers.spawn
         for action in actions:
             worker = action.worker
@@ -438,7 +450,7 @@ class FaultMonitor(SchedulerPlugin):
                         spawn(self._probe(worker, other))
                 case Suspect(evidence=evidence):
                     self._pause(worker)
-                    consequence = "given nothing more; others do its work"
+                    consequence = "given no new tasks; others take over its work"
                     self.publish("worker-suspected", worker, evidence, consequence)
                 case Recover(evidence=evidence):
                     spawn(self._recover(worker))
@@ -449,14 +461,14 @@ class FaultMonitor(SchedulerPlugin):
                     spawn(self._drain(worker, evidence, left_s))
 
     def _pause(self, worker: str) -> None:
-        """Let Dask assign no tasks to a worker; the worker itself does not learn of this."""
+        """Stop Dask from assigning tasks to a worker. The worker itself is not notified."""
         ws = self._scheduler.workers.get(worker)
         if ws is not None and ws.status == Status.running:
             self._workers[worker].is_paused = True
             self._set_status(ws, "paused")
 
     def _resume(self, worker: str, status: str = "running") -> None:
-        """Undo `_pause`, and set the status that the worker has by its own account."""
+        """Undo `_pause`, restoring ``status``, the status that the worker itself reports."""
         ws = self._scheduler.workers.get(worker)
         if self._workers[worker].is_paused and ws is not None and ws.status == Status.paused:
             self._set_status(ws, status)
@@ -468,9 +480,9 @@ class FaultMonitor(SchedulerPlugin):
     async def _recover(self, worker: str) -> None:
         status = "running"
         if worker in self._helpers.equipped:
-            # The worker may have paused itself meanwhile, because its memory is full.
+            # The worker may have paused itself in the meantime because its memory is full.
             status = await self._helpers.ask(worker, "dml_state", PROBE_S)
-        if worker in self._workers and worker not in self._membership.suspects:
+        if worker in self._workers and worker not in self._detector.suspects:
             self._resume(worker, "paused" if status == "paused" else "running")
 
     async def _evict(self, worker: str, evidence: str) -> None:
@@ -481,96 +493,98 @@ class FaultMonitor(SchedulerPlugin):
             return
         watched.reason = ("worker-evicted", evidence)
         stream = scheduler.stream_comms.get(worker)
-        # `expected` says that the worker's tasks are not to blame.
+        # `expected=True` keeps Dask from counting this as a failure of the worker's tasks.
         await scheduler.remove_worker(
             worker, stimulus_id=f"dml-evict-{time.time()}", expected=True, close=False
         )
         if stream is not None:
-            # If this connection closed later by itself, Dask would remove the worker that has the
-            # same address by then.
+            # If this connection were left to close later, Dask would then remove whichever worker
+            # has taken over the address.
             stream.abort()
         await self._restart(worker, ws.nanny)
 
     async def _drain(self, worker: str, evidence: str, left_s: float) -> None:
-        """Copy a worker's data to others and retire the worker.
+        """Copy a worker's data to other workers and retire it.
 
-        Without a notice of preemption its machine stays, so that the nanny starts a new worker.
+        Unless the machine is being preempted, the nanny then starts a new worker on it.
         """
         scheduler = self._scheduler
         ws, watched = scheduler.workers.get(worker), self._workers.get(worker)
         if ws is None or watched is None:
             return
-        consequence = f"its data is copied away, then it is retired; {left_s:.0f} s are left"
+        consequence = (
+            f"its data is copied to other workers, then it is retired; {left_s:.0f} s are left"
+        )
         self.publish("worker-draining", worker, evidence, consequence)
         stream = scheduler.stream_comms.get(worker)
-        usual, watched.reason = watched.reason, ("worker-left", f"drained: {evidence}")
+        previous_reason, watched.reason = watched.reason, ("worker-left", f"drained: {evidence}")
         has_notice = watched.has_notice
         retired = await scheduler.retire_workers(
             workers=[worker], close_workers=has_notice, remove=True
         )
         if worker in retired and not has_notice:
-            # Restart before the connection is cut: a worker that finds itself cut off closes its
-            # nanny as well.
+            # The restart must come before we abort the connection, because a worker that loses its
+            # connection also shuts down its nanny.
             await self._restart(worker, ws.nanny)
             if stream is not None:
                 stream.abort()
         elif worker not in retired and worker in self._workers:
-            watched.reason = usual
-            self._membership.add_worker(worker, time.monotonic())
+            watched.reason = previous_reason
+            self._detector.add_worker(worker, time.monotonic())
             evidence = "it could not be drained: no other worker can take its data"
             self.publish("worker-recovered", worker, evidence, "kept")
 
     async def _restart(self, worker: str, nanny: str | None) -> None:
-        """Have the nanny of a worker that was removed start a new one."""
+        """Ask the nanny of a removed worker to start a new one."""
         if not (self._policy.restart and nanny):
             return
         started_s = time.monotonic()
         for _ in range(_RESTART_TIMES):
-            answer = await self._helpers.ask(nanny, "dml_restart", _RESTART_S, worker=worker)
-            if isinstance(answer, str):
+            reply = await self._helpers.ask(nanny, "dml_restart", _RESTART_S, worker=worker)
+            if isinstance(reply, str):
                 self.publish(
                     "worker-restarted", worker, f"its nanny at {nanny} answered",
-                    f"started again as {answer}", cost_s=time.monotonic() - started_s,
+                    f"restarted as {reply}", cost_s=time.monotonic() - started_s,
                 )  # fmt: skip
                 return
             await asyncio.sleep(_RETRY_S)
-        logger.warning("nanny %s started no other worker for %s: %r", nanny, worker, answer)
+        logger.warning("nanny %s did not restart worker %s: %r", nanny, worker, reply)
 
     def publish(
-        self, kind: str, worker: str, evidence: str, action: str, cost_s: float = 0.0, **more: Any
+        self, kind: str, worker: str, evidence: str, action: str, cost_s: float = 0.0, **extra: Any
     ) -> None:
-        """Log a `FaultEvent` and publish it on both topics, while there are fits.
+        """Log a `FaultEvent` and publish it on both topics, if any fit is active.
 
-        Only fits read the entries ``more``; see `monitor.FaultReport`.
+        The ``extra`` entries are only read by fits; see `monitor_client.FaultReport`.
         """
         if self._runs:
             event = FaultEvent(time.time(), kind, worker, evidence, action, cost_s)
             log_fault(event)
-            message = event.as_message() | more | {"unavailable": self._unavailable}
+            message = event.as_message() | extra | {"unavailable": self._unavailable}
             self._scheduler.log_event([TOPIC, FEED], message)
 
 
 def _explain_loss(stimulus_id: str) -> str:
-    """Say why Dask removed a worker."""
+    """Translate Dask's stimulus ID into the reason why it removed a worker."""
     if stimulus_id.startswith("nanny-close"):
-        return "its nanny says that the process has ended"
+        return "its nanny reports that the process has ended"
     if stimulus_id.startswith("check-worker-ttl"):
-        return "Dask heard nothing of it for distributed.scheduler.worker-ttl"
+        return "Dask received no heartbeat for distributed.scheduler.worker-ttl"
     if stimulus_id.startswith(("handle-worker-cleanup", "worker-send-comm", "send-all-comm")):
         return "its connection to the scheduler was closed"
     return f"removed by the scheduler ({stimulus_id})"
 
 
 class KeepReplicas(ActiveMemoryManagerPolicy):
-    """Keeps several replicas of data that cannot be made again, for runs that ask for it.
+    """Maintains replicas of data that cannot be recomputed, for runs that request them.
 
-    Dask's own policy `ReduceReplicas` drops all replicas but one, every two seconds. While a run
-    keeps keys, this policy takes its place, and lets it decide about all other keys.
+    Dask's `ReduceReplicas` policy drops all but one replica every two seconds. While any run needs
+    replicas, this policy replaces `ReduceReplicas` and delegates all other keys to it.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        # The keys of each run, the number of replicas, and which workers may have them.
+        # For each run: its keys, the number of replicas, and a test for permitted workers.
         self._kept: dict[str, tuple[Collection[Key], int, Callable[[WorkerState], bool]]] = {}
         self._reducers: list[ReduceReplicas] = []
 
@@ -581,7 +595,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         n_replicas: int,
         is_allowed: Callable[[WorkerState], bool],
     ) -> None:
-        """Keep `n_replicas` of each key on allowed workers, until the run drops them."""
+        """Maintain ``n_replicas`` copies of each key on permitted workers, until `drop`."""
         if not self._kept:
             manager = self._scheduler.extensions["amm"]
             self._reducers = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
@@ -590,7 +604,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         self._kept[run] = keys, n_replicas, is_allowed
 
     def drop(self, run: str) -> None:
-        """Leave a run's keys to Dask again; a run without keys is ignored."""
+        """Hand a run's keys back to Dask's own policy. Does nothing if the run has no keys."""
         if self._kept.pop(run, None) is not None and not self._kept:
             self.manager.policies.discard(self)
             self.manager.policies.update(self._reducers)

@@ -1,15 +1,17 @@
-"""Compiled sums over the rows of a block.
+"""Numba kernels that compute sums over the rows of a block.
 
-Every sum has a fixed order, nothing is contracted or reassociated, and exponentials and logarithms
-are polynomials of our own. So the bits do not depend on the type of the CPU, on threads, on
-libraries or on a block's place in memory. The sizes of sub-blocks are part of that order: with
-other sizes, fits have other bits.
+Results are bit-for-bit identical whatever the CPU type, the number of threads, the installed
+libraries or the alignment of a block in memory. To guarantee this, every sum has a fixed order,
+floating-point operations are never fused or reassociated, and exponentials and logarithms use our
+own polynomial approximations. The sub-block sizes are part of the summation order, so changing them
+changes the last bits of fitted models.
 
-- `lanes`: eight numbers as one value, for vector instructions;
-- `products`: matrix products, also by BLAS;
-- `columns`: moments and bounds of columns;
-- `sparse`, `codes`: sums of sparse rows, and of rows of numbers and category codes.
+- `simd`: a SIMD vector type of eight float64 values;
+- `products`: matrix products, compiled or through BLAS;
+- `moments`: moments, minima and maxima of columns;
+- `sparse`, `codes`: sums over CSR rows, and over rows of numeric values and category codes;
+- `jit`: compilation, with a disk cache keyed by a hash of the sources.
 
-Import these modules late, inside functions: numba takes long to load, and only processes that
-evaluate blocks need it. `compiling` keeps compiled functions on disk, by a digest of their sources.
+Import these modules lazily, inside functions: numba is slow to import, and only the processes that
+evaluate blocks need it.
 """

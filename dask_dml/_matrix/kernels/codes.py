@@ -1,18 +1,21 @@
-"""Sums over rows of numbers and category codes, without indicator columns in between.
+"""Kernels for rows of numeric values and category codes that never build the one-hot encoding.
 
-A code stands for an indicator column that is 1 in this row. So a row with m numbers and k codes
-costs about ``(m + k)**2 / 2`` products for a Gram matrix, however many categories there are.
+A code identifies the one-hot column that is 1 in its row. A row with m numeric values and k codes
+therefore contributes about ``(m + k)**2 / 2`` products to a Gram matrix, regardless of the number
+of categories. A *group* is the set of one-hot columns of one categorical feature.
 
-The Gram matrix is summed in one flat array, the *table*, which holds only entries that can be other
-than zero, and holds those of a row close together. It begins with the products of numbers, where a
-one follows the numbers. Then comes a strip for each category, with the categories of the largest
-group first. A strip holds the products with numbers and one, then with the categories of all
-smaller groups, the smallest group first. So each category has one place in all strips that have it.
+The Gram matrix is accumulated in one flat array, the *table*. It stores only the entries that can
+be nonzero, and keeps the entries that one row updates close together. The table starts with the
+products among the numeric columns and a trailing column of ones. After that comes one *strip* per
+category, starting with the categories of the largest group. A strip holds the category's products
+with the numeric columns and the column of ones, followed by its products with the categories of all
+smaller groups, smallest group first. As a result, a category has the same offset in every strip
+that contains it.
 
 Every sum has a fixed order:
 
-- a row's score is the sum of its numbers' and its categories' parts, in their order, then the
-  intercept;
+- a row's score adds up the terms of its numeric values and of its categories, each in column order,
+  and the intercept;
 - gradients and Gram matrices are summed in row order.
 """
 
@@ -27,29 +30,30 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled, inlined, read_only
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.moments import column_moments
 from dask_dml._matrix.kernels.products import add_tile, complete_gram
-from dask_dml._matrix.kernels.simd import LANES, first_of, load, spread, store, totals
+from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, totals
 from dask_dml._utils.typing import Array
 
-# Rows whose numbers are copied together for a Gram matrix, so that they stay in cache.
+# Numeric values are copied this many rows at a time, so that the copy stays in the CPU cache.
 _PANEL_ROWS = 64
-# Nearly always these first rows show that the categories of a group differ.
-_FEW_ROWS = 64
-# An indicator column with this share of the weight is 1 in all rows, up to rounding.
-_ALWAYS = 1.0 - 1e-13
+# Checking this many leading rows almost always shows that a categorical feature is not constant.
+_PROBE_ROWS = 64
+# A one-hot column with at least this fraction of the total weight is all ones, up to rounding.
+_CONSTANT_FRACTION = 1.0 - 1e-13
 
 
 class _Layout(NamedTuple):
-    """Columns of the groups of categories, and their places in the table of a Gram matrix."""
+    """Where each group of categories is located among the columns and in the Gram table."""
 
     offsets: NDArray[np.int64]  # column of each group's first category, shape (c,)
-    # The other arrays have an entry for each group too, but the largest group comes first.
-    order: NDArray[np.int64]  # number of the group
-    start: NDArray[np.int64]  # place of the first strip of the group
-    width: NDArray[np.int64]  # length of its strips, and place of its first category in others
-    n_padded: int  # length of the part for numbers and one, a multiple of eight
+    # The next three arrays also have one entry per group, but are sorted by decreasing group size.
+    order: NDArray[np.int64]  # original index of the group
+    start: NDArray[np.int64]  # index of the group's first strip in the table
+    # Length of the group's strips. It equals the group's offset within the strips of larger groups.
+    width: NDArray[np.int64]
+    n_padded: int  # number of numeric columns plus one, rounded up to a multiple of eight
     size: int  # length of the table
 
 
@@ -58,19 +62,19 @@ def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> _Layout:
     n_padded = -(-(n_numbers + 1) // LANES) * LANES
     lengths = np.array(sizes, dtype=np.int64)
     order = np.argsort(-lengths, kind="stable")
-    own = lengths[order]
-    width = n_padded + np.cumsum(own[::-1])[::-1] - own
-    edges = n_padded**2 + np.append(0, np.cumsum(own * width))
+    sorted_sizes = lengths[order]
+    width = n_padded + np.cumsum(sorted_sizes[::-1])[::-1] - sorted_sizes
+    edges = n_padded**2 + np.append(0, np.cumsum(sorted_sizes * width))
     offsets = n_numbers + np.cumsum(lengths) - lengths
     return _Layout(offsets, order, edges[:-1], width, n_padded, int(edges[-1]))
 
 
 @dataclass(frozen=True, slots=True)
 class CodedRows:
-    """Rows of numbers and codes; see `ImplicitRows` for the methods."""
+    """Rows of numeric values and category codes. The methods are documented in `ImplicitRows`."""
 
     numbers: NDArray[Any]  # shape (n, m), float32 or float64
-    codes: NDArray[np.int32]  # shape (n, c); negative: no category
+    codes: NDArray[np.int32]  # shape (n, c); a negative code means no category
     sizes: tuple[int, ...]  # number of categories in each group
 
     @property
@@ -80,10 +84,10 @@ class CodedRows:
     def __getitem__(self, rows: slice) -> Self:
         return type(self)(self.numbers[rows], self.codes[rows], self.sizes)
 
-    def find_full_columns(self) -> NDArray[np.bool_]:
+    def detect_full_columns(self) -> NDArray[np.bool_]:
         is_full: NDArray[np.bool_] = np.arange(self.shape[1]) < self.numbers.shape[1]
         for offset, codes in zip(self._layout.offsets, self.codes.T, strict=True):
-            if len(codes) and codes[0] >= 0 and np.all(codes[:_FEW_ROWS] == codes[0]):
+            if len(codes) and codes[0] >= 0 and np.all(codes[:_PROBE_ROWS] == codes[0]):
                 is_full[offset + codes[0]] = np.all(codes == codes[0])
         return is_full
 
@@ -98,12 +102,12 @@ class CodedRows:
         self._run(_add_gradient, self._pad(shift), value, residuals, gradient)
 
     def start_gram(self) -> Array:
-        """Return an empty table."""
+        """Return a Gram table filled with zeros."""
         return np.zeros(self._layout.size)
 
-    def add_gram(self, shift: Array, curvatures: Array, sums: Array) -> None:
-        places = self._layout.order, self._layout.start, self._layout.width
-        self._run(_add_gram, *places, self._pad(shift), curvatures, sums)
+    def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
+        layout = self._layout.order, self._layout.start, self._layout.width
+        self._run(_add_gram, *layout, self._pad(shift), hessians, sums)
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
         whole = center + shift if len(shift) else center
@@ -112,10 +116,10 @@ class CodedRows:
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
         n_rows, m = self.numbers.shape
         if m:
-            own = column_moments(self.numbers, weight if len(weight) else None)
-            moments[:2, :m] += own[:2]
-            np.minimum(moments[2, :m], own[2], out=moments[2, :m])
-            np.maximum(moments[3, :m], own[3], out=moments[3, :m])
+            numeric = column_moments(self.numbers, weight if len(weight) else None)
+            moments[:2, :m] += numeric[:2]
+            np.minimum(moments[2, :m], numeric[2], out=moments[2, :m])
+            np.maximum(moments[3, :m], numeric[3], out=moments[3, :m])
             count[:m] += n_rows
         self._run(_count_codes, weight, moments[0], count)
         moments[1, m:] = moments[0, m:]
@@ -126,7 +130,7 @@ class CodedRows:
         return _lay_out(self.numbers.shape[1], self.sizes)
 
     def _pad(self, shift: Array) -> Array:
-        """Return the shift of the numbers, with zeros behind it."""
+        """Return the shift of the numeric columns, padded with zeros to a multiple of eight."""
         padded, m = np.zeros(self._layout.n_padded), self.numbers.shape[1]
         padded[:m] = shift[:m] if len(shift) else 0.0
         return padded
@@ -137,22 +141,25 @@ class CodedRows:
 
 
 def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Array) -> Array:
-    """Build the Gram matrix of centred columns and a column of ones from its table.
+    """Expand a Gram table into the Gram matrix of the centred columns and a column of ones.
 
-    The numbers in the table are centred already.
+    The numeric columns are already centred in the table, so only the one-hot columns are centred
+    here.
     """
     upper = _expand_gram(table, n_numbers, sizes)
     implied = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
-    is_constant = (implied >= _ALWAYS) & (upper[:-1, -1] >= _ALWAYS * upper[-1, -1])
+    is_constant = (implied >= _CONSTANT_FRACTION) & (
+        upper[:-1, -1] >= _CONSTANT_FRACTION * upper[-1, -1]
+    )
     gram = complete_gram(upper, implied)
-    # The centred values of such a column are zero, and its products here are rounding errors.
+    # A constant column is zero after centring, so its computed products are only rounding errors.
     constant = np.flatnonzero(is_constant)
     gram[constant], gram[:, constant] = 0.0, 0.0
     return gram
 
 
 def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
-    """Return the upper triangle of a Gram matrix, shape (p + 1, p + 1)."""
+    """Expand a Gram table into the upper triangle of a matrix of shape (p + 1, p + 1)."""
     layout, ones = _lay_out(n_numbers, sizes), n_numbers + sum(sizes)
     upper = np.zeros((ones + 1, ones + 1))
     numbers = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
@@ -161,21 +168,21 @@ def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
     upper[ones, ones] = numbers[n_numbers, n_numbers]
     edges = [*layout.offsets, ones]
     columns = [slice(*edges[group : group + 2]) for group in layout.order]
-    for rank, (own, start, width) in enumerate(
+    for rank, (span, start, width) in enumerate(
         zip(columns, layout.start, layout.width, strict=True)
     ):
-        n_own = own.stop - own.start
-        strips = table[start : start + n_own * width].reshape(n_own, width)
-        upper[:n_numbers, own] = strips[:, :n_numbers].T
-        upper[own, ones] = strips[:, n_numbers]
-        every = np.arange(own.start, own.stop)
-        upper[every, every] = strips[:, n_numbers]
-        for other, place in zip(columns[rank + 1 :], layout.width[rank + 1 :], strict=True):
-            products = strips[:, place : place + other.stop - other.start]
-            if own.start < other.start:
-                upper[own, other] = products
+        n_categories = span.stop - span.start
+        strips = table[start : start + n_categories * width].reshape(n_categories, width)
+        upper[:n_numbers, span] = strips[:, :n_numbers].T
+        upper[span, ones] = strips[:, n_numbers]
+        diagonal = np.arange(span.start, span.stop)
+        upper[diagonal, diagonal] = strips[:, n_numbers]
+        for other, index in zip(columns[rank + 1 :], layout.width[rank + 1 :], strict=True):
+            products = strips[:, index : index + other.stop - other.start]
+            if span.start < other.start:
+                upper[span, other] = products
             else:
-                upper[other, own] = products.T
+                upper[other, span] = products.T
     return upper
 
 
@@ -204,7 +211,7 @@ def _put_scores(
         _fill(numbers, first, m, shift, panels)
         for k in range(len(constant)):
             for i in range(0, m, LANES):
-                s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = spread(0.0)
+                s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
                 for j in range(0, len(shift), LANES):
                     weight = load(weights, k * len(shift) + j)
                     at = j * _PANEL_ROWS + i * LANES
@@ -244,16 +251,16 @@ def _add_gradient(
         _fill(numbers, first, m, shift, panels)
         for k in range(n_outputs):
             for j in range(0, len(shift), LANES):
-                s0 = s1 = s2 = s3 = spread(0.0)
+                s0 = s1 = s2 = s3 = splat(0.0)
                 n_bundled, start = m // 4 * 4, j * _PANEL_ROWS
                 for i in range(0, n_bundled, 4):
                     at = start + i * LANES
-                    s0 += spread(residuals[first + i, k]) * load(panels, at)
-                    s1 += spread(residuals[first + i + 1, k]) * load(panels, at + LANES)
-                    s2 += spread(residuals[first + i + 2, k]) * load(panels, at + 2 * LANES)
-                    s3 += spread(residuals[first + i + 3, k]) * load(panels, at + 3 * LANES)
+                    s0 += splat(residuals[first + i, k]) * load(panels, at)
+                    s1 += splat(residuals[first + i + 1, k]) * load(panels, at + LANES)
+                    s2 += splat(residuals[first + i + 2, k]) * load(panels, at + 2 * LANES)
+                    s3 += splat(residuals[first + i + 3, k]) * load(panels, at + 3 * LANES)
                 for i in range(n_bundled, m):
-                    s0 += spread(residuals[first + i, k]) * load(panels, start + i * LANES)
+                    s0 += splat(residuals[first + i, k]) * load(panels, start + i * LANES)
                 to = k * len(shift) + j
                 store(sums, to, load(sums, to) + ((s0 + s1) + (s2 + s3)))
             for i in range(m):
@@ -275,15 +282,15 @@ def _add_gram(
     start: Any,
     width: Any,
     shift: Array,
-    curvatures: Array,
+    hessians: Array,
     table: Array,
 ) -> None:
     n_rows, n_numbers = numbers.shape
     n_panels = len(shift) // LANES
     panels, scaled = _make_panels(len(shift), n_numbers), _make_panels(len(shift), n_numbers)
-    # Unsigned numbers are never tested for being negative, which would take long here.
-    none, one = np.uint64(0), np.uint64(1)
-    strips, places = np.zeros(len(order), np.uint64), np.zeros(len(order), np.uint64)
+    # Unsigned indices avoid numba's check for negative indices, which would be slow in this loop.
+    zero, one = np.uint64(0), np.uint64(1)
+    strips, slots = np.zeros(len(order), np.uint64), np.zeros(len(order), np.uint64)
     size = _PANEL_ROWS * LANES
     for first in range(0, n_rows, _PANEL_ROWS):
         m = min(_PANEL_ROWS, n_rows - first)
@@ -291,33 +298,36 @@ def _add_gram(
         for panel in range(0, n_panels * size, size):
             for i in range(m):
                 at = panel + i * LANES
-                store(scaled, at, spread(curvatures[first + i]) * load(panels, at))
+                store(scaled, at, splat(hessians[first + i]) * load(panels, at))
         for g in range(n_panels):
             for a in range(g + 1):
                 to = (a * LANES * n_panels + g) * LANES
                 add_tile(scaled, a * size, 1, LANES, panels, g * size, m, table, to, n_panels)
         for i in range(m):
-            n_known = none
+            n_known = zero
             for rank in range(len(order)):
                 code = codes[first + i, order[rank]]
                 if code >= 0:
                     strips[n_known] = np.uint64(start[rank] + code * width[rank])
-                    places[n_known] = np.uint64(width[rank] + code)
+                    slots[n_known] = np.uint64(width[rank] + code)
                     n_known += one
             for g in range(n_panels):
                 part = load(scaled, g * size + i * LANES)
                 for k in range(n_known):
-                    place = np.int64(strips[k]) + g * LANES
-                    store(table, place, load(table, place) + part)
-            curvature = curvatures[first + i]
+                    index = np.int64(strips[k]) + g * LANES
+                    store(table, index, load(table, index) + part)
+            hessian = hessians[first + i]
             for k in range(n_known):
                 for other in range(k + one, n_known):
-                    table[strips[k] + places[other]] += curvature
+                    table[strips[k] + slots[other]] += hessian
 
 
 @inlined
 def _make_panels(n_padded: int, n_numbers: int) -> Array:
-    """Allocate panels: eight columns of some rows, then the next eight; a one follows numbers."""
+    """Allocate panels, each of which holds eight consecutive columns of a batch of rows.
+
+    The column that follows the numeric columns is filled with ones.
+    """
     panels = np.zeros((n_padded // LANES, _PANEL_ROWS, LANES))
     panels[n_numbers // LANES, :, n_numbers % LANES] = 1.0
     return panels
@@ -325,16 +335,16 @@ def _make_panels(n_padded: int, n_numbers: int) -> Array:
 
 @inlined
 def _fill(numbers: Any, first: int, m: int, shift: Array, panels: Array) -> None:
-    """Copy rows of numbers, less the shift, into the panels."""
+    """Copy `m` rows of numeric values into the panels, subtracting the shift."""
     n_numbers = numbers.shape[1]
     for j in range(0, n_numbers, LANES):
         off, start = load(shift, j), j * _PANEL_ROWS
-        # Eight numbers are read at a time, also beyond the end of a row, but not of the array.
+        # A load of eight values may run past the end of a row, but must stay within the array.
         n_safe = min(m, (numbers.size - LANES - j) // n_numbers + 1 - first)
         for i in range(n_safe):
             row = load(numbers, (first + i) * n_numbers + j) - off
             at = start + i * LANES
-            store(panels, at, first_of(row, load(panels, at), n_numbers - j))
+            store(panels, at, blend(row, load(panels, at), n_numbers - j))
         for i in range(max(n_safe, 0), m):
             for k in range(j, min(j + LANES, n_numbers)):
                 panels[j // LANES, i, k - j] = np.float64(numbers[first + i, k]) - shift[k]
@@ -348,7 +358,7 @@ def _count_codes(
     total: Array,
     count: NDArray[np.int64],
 ) -> None:
-    """Add the weights of the rows of each category, and count them."""
+    """Accumulate the total weight and the number of rows of each category."""
     is_weighted = len(weight) > 0
     for i in range(len(codes)):
         w = weight[i] if is_weighted else 1.0
@@ -359,10 +369,10 @@ def _count_codes(
                 count[column] += 1
 
 
-# Types of the arguments after numbers, codes and offsets.
+# Numba types of each kernel's arguments after numbers, codes and offsets.
 _ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
-    _put_scores: (read_only(1), read_only(2), read_only(1), changed(2)),
-    _add_gradient: (read_only(1), read_only(1), read_only(2), changed(2)),
-    _add_gram: (*[read_only(1, np.int64)] * 3, read_only(1), read_only(1), changed(1)),
-    _count_codes: (read_only(1), changed(1), changed(1, types.int64)),
+    _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
+    _add_gradient: (read_only(1), read_only(1), read_only(2), writable(2)),
+    _add_gram: (*[read_only(1, np.int64)] * 3, read_only(1), read_only(1), writable(1)),
+    _count_codes: (read_only(1), writable(1), writable(1, types.int64)),
 }

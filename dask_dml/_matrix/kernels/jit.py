@@ -1,9 +1,9 @@
-"""Compilation of functions for given types, without the GIL, and only once on each machine.
+"""JIT compilation for explicit signatures, with the GIL released and a disk cache per machine.
 
-Numba keeps compiled code in files that are named after the function. It writes the index before the
-code, so a process that starts at that moment, or after the writer was killed, would load the code
-of an earlier version, or of other types, and crash. So the name given to numba contains a digest of
-the sources and of the types: a file never has more than one content.
+Numba names its cache files after the function, and writes the index before the code. A process that
+starts between the two writes, or after the writer was killed, would load code compiled for an older
+source or for other types, and crash. We therefore give numba a function name that includes a hash
+of the sources and the signature, so that the content of a cache file never changes.
 """
 
 from __future__ import annotations
@@ -24,43 +24,46 @@ from numba import types
 
 F = TypeVar("F", bound=Callable[..., None])
 
-extending: Any = numba.extending  # its decorators have no types
+extending: Any = numba.extending  # Numba's decorators have no type annotations.
 logger = logging.getLogger(__name__)
 
-# Decorator of functions that only compiled ones call.
+# Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = numba.njit(error_model="numpy")
 
-# Seconds after which a message explains the wait. Loading compiled code takes much less.
+# We warn about compilation after this many seconds. Loading cached code takes much less time.
 _QUIET_S = 2.0
 
 
 def read_only(ndim: int, dtype: Any = np.float64) -> Any:
-    """Type of an array that a function reads. Blocks from the network may not be aligned."""
+    """Return the numba type of a read-only array argument.
+
+    The type is unaligned, because blocks received over the network may be unaligned.
+    """
     return types.Array(numba.from_dtype(np.dtype(dtype)), ndim, "C", readonly=True, aligned=False)
 
 
-def changed(ndim: int, item: Any = types.float64) -> Any:
-    """Type of an array that a function changes."""
+def writable(ndim: int, item: Any = types.float64) -> Any:
+    """Return the numba type of an array argument that the kernel modifies in place."""
     return types.Array(item, ndim, "C")
 
 
 def compiled(function: Callable[..., Any], signature: Any) -> Any:
-    """Compile a function that Python calls."""
+    """Compile a function that is called from Python."""
     return _compile(function, numba.njit, signature, nogil=True, error_model="numpy")
 
 
-def compiled_late(*arguments: Any) -> Callable[[F], F]:
-    """Have a function without a result compiled when it is called for the first time.
+def lazy_jit(*arguments: Any) -> Callable[[F], F]:
+    """Return a decorator that compiles a function lazily, on its first call.
 
-    ``arguments`` are the types of its arguments.
+    ``arguments`` are the numba types of the function's arguments. The function must return None.
     """
 
     def decorate(function: F) -> F:
         compile_once = functools.cache(lambda: compiled(function, types.void(*arguments)))
 
         @functools.wraps(function)
-        def call(*given: Any) -> None:
-            compile_once()(*given)
+        def call(*args: Any) -> None:
+            compile_once()(*args)
 
         return cast(F, call)
 
@@ -69,7 +72,11 @@ def compiled_late(*arguments: Any) -> Callable[[F], F]:
 
 @extending.intrinsic
 def as_pointer(typing: Any, address: Any) -> Any:
-    """Make a pointer for `numba.carray` of an array's address, so that a call may take many."""
+    """Cast an integer address to a pointer for `numba.carray`.
+
+    This lets one kernel call process any number of arrays, which are passed as a table of
+    addresses.
+    """
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
@@ -78,29 +85,29 @@ def as_pointer(typing: Any, address: Any) -> Any:
 
 
 def callback(function: Callable[..., Any], signature: Any) -> Any:
-    """Compile a function that other compiled functions take as an argument."""
+    """Compile a function that is passed as an argument to other compiled functions."""
     return _compile(function, numba.cfunc, signature, error_model="numpy")
 
 
 def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **options: Any) -> Any:
-    """Compile, or load what an earlier process compiled, from numba's cache on disk."""
-    patience = threading.Timer(_QUIET_S, _announce)
-    patience.daemon = True
-    patience.start()
+    """Compile a function, or load it from numba's disk cache if it was compiled before."""
+    timer = threading.Timer(_QUIET_S, _announce)
+    timer.daemon = True
+    timer.start()
     try:
         return compiler(signature, cache=True, **options)(_rename(function, signature))
     except (RuntimeError, OSError) as error:
-        # There is no folder to write to, or no room left.
+        # Compile without a cache if no cache directory is writable or the disk is full.
         if isinstance(error, RuntimeError) and "no locator available" not in str(error):
             raise
         logger.info("%s is compiled in each process: %s", function.__name__, error)
         return compiler(signature, **options)(function)
     finally:
-        patience.cancel()
+        timer.cancel()
 
 
 def _rename(function: Any, signature: Any) -> FunctionType:
-    """Copy a function, with a name that is unique to its source and types."""
+    """Copy a function under a name that is unique to its source code and signature."""
     digest = _digest_sources(function.__code__.co_filename).copy()
     digest.update(repr(signature).encode())
     copied = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
@@ -111,7 +118,11 @@ def _rename(function: Any, signature: Any) -> FunctionType:
 
 @functools.cache
 def _digest_sources(module: str) -> Any:
-    """Hash a module's folder and the shared kernels, since compiled code inlines what it calls."""
+    """Hash the sources in a module's directory and those of the shared kernels.
+
+    Compiled code inlines the functions it calls, so a change to any of them must invalidate the
+    cache.
+    """
     digest = hashlib.sha256()
     for folder in (Path(module).parent, Path(__file__).parent, Path(__file__).parents[2] / "_loss"):
         for path in sorted(folder.glob("*.py")):
@@ -121,8 +132,12 @@ def _digest_sources(module: str) -> Any:
 
 @functools.cache
 def _announce() -> None:
-    """Warn once in a process. Python shows warnings even if logging was not configured."""
+    """Warn about compilation, at most once per process.
+
+    The message is a warning because Python prints those even if logging is not configured.
+    """
     logger.warning(
-        "compiling functions, once for each kind of fit on this machine, which takes some seconds. "
-        "If it happens again for the same fit, set NUMBA_CACHE_DIR to a folder that can be written"
+        "compiling numerical kernels, which takes a few seconds and is needed once for each kind "
+        "of fit on this machine. If it happens again for the same fit, set NUMBA_CACHE_DIR to a "
+        "writable directory"
     )

@@ -1,6 +1,6 @@
-"""Sums and bounds of the columns of dense rows, in one pass over the memory.
+"""Moments, minima and maxima of the columns of a dense block, computed in a single pass.
 
-Sums are taken in row order within a sub-block, and then over sub-blocks.
+Values are summed in row order within each sub-block, and the sub-blocks are then summed in order.
 """
 
 from __future__ import annotations
@@ -13,31 +13,32 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled, inlined, read_only
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
-    larger,
     load,
+    maximum,
+    minimum,
     prefetch,
-    smaller,
-    spread,
+    splat,
     store,
 )
 from dask_dml._utils.typing import Array
 
-_SUBBLOCK_NUMBERS = 1024
-_MOST_ROWS = 32
-# Copies of this size stay in a processor's cache.
+_SUBBLOCK_VALUES = 1024
+_MAX_SUBBLOCK_ROWS = 32
+# Rows are converted in pieces of this size, so that the copy stays in the CPU cache.
 _PIECE_BYTES = 512 * 1024
 
 
 def dense_pieces(
     X: NDArray[np.generic], multiple: int
 ) -> Iterator[tuple[slice, NDArray[np.generic]]]:
-    """Yield pieces of rows, C-ordered and float32 or float64, without a copy where X is so already.
+    """Yield consecutive rows of X as C-ordered float32 or float64 arrays, each with its row slice.
 
-    All pieces but the last have a multiple of `multiple` rows.
+    If X already has such a layout and dtype, it is yielded whole, without a copy. Otherwise, the
+    number of rows in every piece except the last is a multiple of `multiple`.
     """
     n_rows = X.shape[0]
     if X.dtype in (np.float32, np.float64) and X.flags.c_contiguous:
@@ -52,58 +53,58 @@ def dense_pieces(
 
 
 def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
-    """Compute the fields of `ColumnMoments`, shape (4, p).
+    """Compute the four fields of `ColumnMoments` as one array of shape (4, p).
 
-    Values that are not finite show in their sums, but perhaps not in the bounds.
+    NaN and infinite values always propagate to the sums, but not always to the minima and maxima.
     """
     n_columns = X.shape[1]
     padded = -(-n_columns // LANES) * LANES
     sums = np.zeros((4, padded))
     sums[2], sums[3] = np.inf, -np.inf
-    fitting = _SUBBLOCK_NUMBERS // max(padded, 1) // LANES * LANES
-    most_rows = min(max(fitting, LANES), _MOST_ROWS)
-    for rows, piece in dense_pieces(X, most_rows):
-        own = np.empty(0) if weight is None else weight[rows]
-        _kernel(piece.dtype)(piece, own, most_rows, sums)
+    fitting = _SUBBLOCK_VALUES // max(padded, 1) // LANES * LANES
+    batch_rows = min(max(fitting, LANES), _MAX_SUBBLOCK_ROWS)
+    for rows, piece in dense_pieces(X, batch_rows):
+        piece_weight = np.empty(0) if weight is None else weight[rows]
+        _kernel(piece.dtype)(piece, piece_weight, batch_rows, sums)
     return sums[:, :n_columns]
 
 
 @functools.cache
 def _kernel(dtype: Any) -> Any:
-    arguments = read_only(2, dtype), read_only(1), types.int64, changed(2)
+    arguments = read_only(2, dtype), read_only(1), types.int64, writable(2)
     return compiled(_add_columns, types.void(*arguments))
 
 
-def _add_columns(X: Any, weight: Array, most_rows: int, sums: Array) -> None:
+def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
     n_rows, n_columns = X.shape
     padded = sums.shape[1]
     is_weighted = len(weight) > 0
     line = LINE_BYTES // X.itemsize
-    edge = np.zeros(LANES)
-    for start in range(0, n_rows, most_rows):
-        stop = min(start + most_rows, n_rows)
-        for place in range(stop * n_columns, (2 * stop - start) * n_columns, line):
-            prefetch(X, place)
+    tail = np.zeros(LANES)
+    for start in range(0, n_rows, batch_rows):
+        stop = min(start + batch_rows, n_rows)
+        for index in range(stop * n_columns, (2 * stop - start) * n_columns, line):
+            prefetch(X, index)
         for j in range(0, n_columns, LANES):
-            sum1, sum2 = spread(0.0), spread(0.0)
-            least, most = load(sums, 2 * padded + j), load(sums, 3 * padded + j)
-            # Eight numbers are read at a time. Those beyond the last column belong to the next row
-            # and are ignored; rows near the end of the array are copied to `edge` first.
+            sum1, sum2 = splat(0.0), splat(0.0)
+            lower, upper = load(sums, 2 * padded + j), load(sums, 3 * padded + j)
+            # Each load reads eight values. Lanes past the last column belong to the next row and
+            # are ignored. The last rows are copied to `tail`, to avoid reading out of bounds.
             n_safe = min(stop, (X.size - LANES - j) // n_columns + 1)
             for i in range(start, n_safe):
-                x, w = load(X, i * n_columns + j), spread(weight[i] if is_weighted else 1.0)
-                sum1, sum2, least, most = _with(x, w, sum1, sum2, least, most)
+                x, w = load(X, i * n_columns + j), splat(weight[i] if is_weighted else 1.0)
+                sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
             for i in range(max(start, n_safe), stop):
                 for k in range(n_columns - j):
-                    edge[k] = X[i, j + k]
-                x, w = load(edge, 0), spread(weight[i] if is_weighted else 1.0)
-                sum1, sum2, least, most = _with(x, w, sum1, sum2, least, most)
+                    tail[k] = X[i, j + k]
+                x, w = load(tail, 0), splat(weight[i] if is_weighted else 1.0)
+                sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
             store(sums, j, load(sums, j) + sum1)
             store(sums, padded + j, load(sums, padded + j) + sum2)
-            store(sums, 2 * padded + j, least)
-            store(sums, 3 * padded + j, most)
+            store(sums, 2 * padded + j, lower)
+            store(sums, 3 * padded + j, upper)
 
 
 @inlined
-def _with(x: Any, w: Any, sum1: Any, sum2: Any, least: Any, most: Any) -> Any:
-    return sum1 + w * x, sum2 + w * (x * x), smaller(x, least), larger(x, most)
+def _accumulate(x: Any, w: Any, sum1: Any, sum2: Any, lower: Any, upper: Any) -> Any:
+    return sum1 + w * x, sum2 + w * (x * x), minimum(x, lower), maximum(x, upper)

@@ -1,4 +1,4 @@
-"""Matrix products, in tiles of eight by eight whose entries are summed in order, and by BLAS."""
+"""Matrix products: deterministic kernels that work on 8 x 8 tiles, and a wrapper around BLAS."""
 
 from __future__ import annotations
 
@@ -13,58 +13,60 @@ from numba import types
 from numba.extending import get_cython_function_address
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled, read_only
-from dask_dml._matrix.kernels.simd import LANES, load, spread, spread_from, store
+from dask_dml._matrix.kernels.jit import compiled, read_only, writable
+from dask_dml._matrix.kernels.simd import LANES, load, splat, splat_from, store
 from dask_dml._utils.typing import Array
 
-_copied: Any = numba.njit(error_model="numpy", forceinline=True)
+_force_inlined: Any = numba.njit(error_model="numpy", forceinline=True)
 
-# Beyond this number of columns, BLAS is faster at Gram matrices.
+# Above this number of columns, BLAS computes a Gram matrix faster than our kernels do.
 GRAM_COLUMNS = 256
-# Rows and columns that are mirrored together, small enough for a processor's cache.
+# A triangle is mirrored in square tiles of this size, which fit in the CPU cache.
 _BAND = 32
 
 
 def product(left: Array, right: Array) -> Array:
-    """Compute ``left @ right`` for shapes (n, q) and (q, m), summing from 0 to q - 1."""
+    """Compute ``left @ right`` for shapes (n, q) and (q, m), summing the q terms in index order."""
     (n, q), m = left.shape, right.shape[1]
     n_panels = -(-m // LANES)
     padded = np.zeros((q, n_panels * LANES))
     padded[:, :m] = right
     panels = np.ascontiguousarray(padded.reshape(q, n_panels, LANES).transpose(1, 0, 2))
-    found = np.zeros((-(-n // LANES) * LANES, n_panels * LANES))
-    _kernel()(np.require(left, np.float64, ["C", "A"]), panels, found)
-    return np.ascontiguousarray(found[:n, :m])
+    out = np.zeros((-(-n // LANES) * LANES, n_panels * LANES))
+    _kernel()(np.require(left, np.float64, ["C", "A"]), panels, out)
+    return np.ascontiguousarray(out[:n, :m])
 
 
 @functools.cache
 def _kernel() -> Any:
-    return compiled(_add_product, types.void(read_only(2), read_only(3), changed(2)))
+    return compiled(_add_product, types.void(read_only(2), read_only(3), writable(2)))
 
 
-def _add_product(left: Array, panels: Array, found: Array) -> None:
+def _add_product(left: Array, panels: Array, out: Array) -> None:
     n, q = left.shape
     n_panels, size = len(panels), q * LANES
-    whole = n // LANES * LANES
-    for i in range(0, whole, LANES):
+    n_tiled = n // LANES * LANES
+    for i in range(0, n_tiled, LANES):
         for g in range(n_panels):
             to = (i * n_panels + g) * LANES
-            add_tile(left, i * q, q, 1, panels, g * size, q, found, to, n_panels)
-    if whole < n:
-        edge = np.zeros((LANES, q))
-        edge[: n - whole] = left[whole:]
+            add_tile(left, i * q, q, 1, panels, g * size, q, out, to, n_panels)
+    if n_tiled < n:
+        tail = np.zeros((LANES, q))
+        tail[: n - n_tiled] = left[n_tiled:]
         for g in range(n_panels):
-            to = (whole * n_panels + g) * LANES
-            add_tile(edge, 0, q, 1, panels, g * size, q, found, to, n_panels)
+            to = (n_tiled * n_panels + g) * LANES
+            add_tile(tail, 0, q, 1, panels, g * size, q, out, to, n_panels)
 
 
 def complete_gram(upper: Array, center: Array) -> Array:
-    """Centre a Gram matrix in place, given as its upper triangle with a column of ones last.
+    """Centre a Gram matrix in place, and fill its lower triangle from the upper one.
 
-    The lower triangle is filled too. `center` has shape (p,).
+    `upper` is the upper triangle of the Gram matrix of p columns followed by a column of ones.
+    `center` has shape (p,).
     """
     cross, total = upper[:-1, -1], upper[-1, -1]
-    # Half of the last term goes into each outer product, which keeps the sum symmetric.
+    # Centring subtracts outer(cross, center) and its transpose, and adds total * outer(center,
+    # center). Folding half of that last term into each of the first two keeps the result symmetric.
     half = cross - 0.5 * total * center
     cross -= total * center
     _completing_kernel()(upper, half, center)
@@ -73,7 +75,7 @@ def complete_gram(upper: Array, center: Array) -> Array:
 
 @functools.cache
 def _completing_kernel() -> Any:
-    return compiled(_complete, types.void(changed(2), read_only(1), read_only(1)))
+    return compiled(_complete, types.void(writable(2), read_only(1), read_only(1)))
 
 
 def _complete(upper: Array, half: Array, center: Array) -> None:
@@ -87,7 +89,7 @@ def _complete(upper: Array, half: Array, center: Array) -> None:
                     upper[j, i] = upper[i, j]
 
 
-@_copied
+@_force_inlined
 def add_tile(
     scalars: Array,
     at: int,
@@ -100,19 +102,22 @@ def add_tile(
     to: int,
     n_panels: int,
 ) -> None:
-    """Add eight multiples of each row of a panel to eight rows of sums, in row order."""
+    """Add the product of an (8, m) matrix of scalars and an (m, 8) panel to an 8 x 8 tile of sums.
+
+    The m terms of each entry are summed in the order of the panel's rows.
+    """
     step = n_panels * LANES
-    # Four rows of sums at a time fit into the registers of every CPU.
+    # The tile is computed in two halves, because four accumulators fit in any CPU's registers.
     for _ in range(2):
-        s0 = s1 = s2 = s3 = spread(0.0)
-        place = at
+        s0 = s1 = s2 = s3 = splat(0.0)
+        index = at
         for i in range(m):
             row = load(panels, panel + i * LANES)
-            s0 += spread_from(scalars, place) * row
-            s1 += spread_from(scalars, place + output_step) * row
-            s2 += spread_from(scalars, place + 2 * output_step) * row
-            s3 += spread_from(scalars, place + 3 * output_step) * row
-            place += row_step
+            s0 += splat_from(scalars, index) * row
+            s1 += splat_from(scalars, index + output_step) * row
+            s2 += splat_from(scalars, index + 2 * output_step) * row
+            s3 += splat_from(scalars, index + 3 * output_step) * row
+            index += row_step
         store(sums, to, load(sums, to) + s0)
         store(sums, to + step, load(sums, to + step) + s1)
         store(sums, to + 2 * step, load(sums, to + 2 * step) + s2)
@@ -124,22 +129,23 @@ def add_tile(
 def add_outer_products(
     triangle: NDArray[np.floating[Any]], rows: NDArray[np.floating[Any]]
 ) -> None:
-    """Add ``rows.T @ rows`` to the lower triangle of a matrix, and leave the upper one unchanged.
+    """Add ``rows.T @ rows`` to the lower triangle of a matrix, leaving the upper one unchanged.
 
-    Both are C-ordered and of one type, float64 or float32, with shapes (d, d) and (n, d). BLAS
-    computes without the interpreter's lock, which SciPy's own wrapper holds. Other threads would
-    have to wait, among them the one with which a Dask worker answers the scheduler.
+    `triangle` has shape (d, d) and `rows` has shape (n, d). Both must be C-ordered and have the
+    same dtype, float64 or float32. We call BLAS through ctypes because SciPy's wrapper holds the
+    GIL. That would block all other threads, including the one in which a Dask worker responds to
+    the scheduler.
     """
     n_rows, d = rows.shape
     if not rows.size:
         return
-    # The routine would write beyond its arguments if they were others.
+    # BLAS would write out of bounds if the arrays had any other layout, dtype or shape.
     assert triangle.flags.carray
     assert rows.flags.carray
     assert (triangle.dtype, triangle.shape) == (rows.dtype, (d, d))
     function, number = _routine(triangle.dtype.itemsize)
     n, k, one = ctypes.c_int(d), ctypes.c_int(n_rows), number(1.0)
-    # Fortran reads C-ordered arrays as transposed: its upper triangle is our lower one.
+    # Fortran sees a C-ordered array as its transpose, so its upper triangle is our lower one.
     a, c = rows.ctypes.data, triangle.ctypes.data
     function(b"U", b"N", n, k, one, a, n, one, c, n)
 
@@ -149,7 +155,7 @@ def _routine(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
     name, number_type = ("ssyrk", ctypes.c_float) if itemsize == 4 else ("dsyrk", ctypes.c_double)
     count, number = ctypes.POINTER(ctypes.c_int), ctypes.POINTER(number_type)
     text, matrix = ctypes.c_char_p, ctypes.c_void_p
-    # ctypes releases the lock while it calls a CFUNCTYPE.
+    # ctypes releases the GIL while it calls a CFUNCTYPE function.
     kind: Any = ctypes.CFUNCTYPE(
         None, text, text, count, count, number, matrix, count, number, matrix, count
     )

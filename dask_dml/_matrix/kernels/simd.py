@@ -1,7 +1,8 @@
-"""A numba type of eight float64 numbers, the *lanes*, that are added and multiplied side by side.
+"""A numba SIMD vector type of eight float64 lanes, with element-wise arithmetic.
 
-LLVM maps it to one, two or four registers, depending on the CPU. The order of a sum is therefore
-fixed by our code and not by the CPU. Operations are never contracted to fused ones.
+LLVM maps a vector to one, two or four registers, depending on the CPU. Because the number of lanes
+is always eight, the summation order is set by our code and not by the CPU. Multiplications and
+additions are never contracted into fused multiply-adds.
 """
 
 from __future__ import annotations
@@ -13,26 +14,26 @@ import numba.extending
 from llvmlite import ir
 from numba import types
 
-extending: Any = numba.extending  # its decorators have no types
+extending: Any = numba.extending  # Numba's decorators have no type annotations.
 
 LANES = 8
-# Bytes that a CPU reads from memory at once.
+# Size of a CPU cache line.
 LINE_BYTES = 64
 
 _DOUBLE = ir.DoubleType()
 _VECTOR = ir.VectorType(_DOUBLE, LANES)
 
 
-class _Lanes(types.Type):
+class _SimdVector(types.Type):
     def __init__(self) -> None:
-        super().__init__(name="Lanes")
+        super().__init__(name="SimdVector")
 
 
-_lanes = _Lanes()
+_vector_type = _SimdVector()
 
 
-@extending.register_model(_Lanes)
-class _LanesModel(extending.models.PrimitiveModel):
+@extending.register_model(_SimdVector)
+class _SimdVectorModel(extending.models.PrimitiveModel):
     def __init__(self, dmm: Any, fe_type: Any) -> None:
         super().__init__(dmm, fe_type, _VECTOR)
 
@@ -41,11 +42,11 @@ def _define(operation: Any, instruction: str) -> None:
     @extending.type_callable(operation)
     def type_of(context: Any) -> Any:
         def typer(a: Any, b: Any) -> Any:
-            return _lanes if a == _lanes and b == _lanes else None
+            return _vector_type if a == _vector_type and b == _vector_type else None
 
         return typer
 
-    @extending.lower_builtin(operation, _Lanes, _Lanes)
+    @extending.lower_builtin(operation, _SimdVector, _SimdVector)
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return getattr(builder, instruction)(*arguments)
 
@@ -56,7 +57,7 @@ for _name in ("add", "sub", "mul"):
 
 
 def _pointer(context: Any, builder: Any, array_type: Any, array: Any, offset: Any) -> Any:
-    """Get a pointer to eight numbers of a C-ordered array."""
+    """Return a pointer to eight consecutive elements of a C-ordered array."""
     data = context.make_array(array_type)(context, builder, array).data
     vector = ir.VectorType(context.get_data_type(array_type.dtype), LANES)
     return builder.bitcast(builder.gep(data, [offset]), vector.as_pointer())
@@ -64,7 +65,7 @@ def _pointer(context: Any, builder: Any, array_type: Any, array: Any, offset: An
 
 @extending.intrinsic
 def load(typing: Any, array: Any, offset: Any) -> Any:
-    """Read eight numbers of a C-ordered array, starting at a flat index."""
+    """Load eight consecutive elements of a C-ordered array, starting at a flat index."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         pointer = _pointer(context, builder, signature.args[0], *arguments)
@@ -72,12 +73,12 @@ def load(typing: Any, array: Any, offset: Any) -> Any:
         is_wide = signature.args[0].dtype == types.float64
         return values if is_wide else builder.fpext(values, _VECTOR)
 
-    return _lanes(array, types.int64), lower
+    return _vector_type(array, types.int64), lower
 
 
 @extending.intrinsic
 def store(typing: Any, array: Any, offset: Any, values: Any) -> Any:
-    """Write eight numbers into a C-ordered float64 array, starting at a flat index."""
+    """Store a vector in a C-ordered float64 array, starting at a flat index."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         array, offset, values = arguments
@@ -85,12 +86,12 @@ def store(typing: Any, array: Any, offset: Any, values: Any) -> Any:
         builder.store(values, pointer, align=1)
         return context.get_dummy_value()
 
-    return types.void(array, types.int64, _lanes), lower
+    return types.void(array, types.int64, _vector_type), lower
 
 
 @extending.intrinsic
 def prefetch(typing: Any, array: Any, offset: Any) -> Any:
-    """Start reading the cache line at a flat index, which may lie beyond the array."""
+    """Prefetch the cache line at a flat index, which may safely be out of bounds."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         array_type = signature.args[0]
@@ -100,7 +101,8 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
             "llvm.prefetch", [byte], ir.FunctionType(ir.VoidType(), (byte, number, number, number))
         )
         pointer = builder.bitcast(builder.gep(data, [arguments[1]]), byte)
-        # 0: for reading. 2: into the second-level cache, as the first is in use. 1: data.
+        # The constants request a read (0) into the L2 cache (2) of data, not instructions (1).
+        # We avoid the L1 cache because it holds the data that is being processed.
         builder.call(function, [pointer, *(ir.Constant(number, k) for k in (0, 2, 1))])
         return context.get_dummy_value()
 
@@ -108,54 +110,54 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
 
 
 @extending.intrinsic
-def spread(typing: Any, value: Any) -> Any:
-    """Repeat a number eight times."""
+def splat(typing: Any, value: Any) -> Any:
+    """Broadcast a scalar to all eight lanes."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        return _spread(builder, arguments[0])
+        return _splat(builder, arguments[0])
 
-    return _lanes(types.float64), lower
+    return _vector_type(types.float64), lower
 
 
 @extending.intrinsic
-def spread_from(typing: Any, array: Any, offset: Any) -> Any:
-    """Repeat the number at a flat index of a C-ordered float64 array eight times."""
+def splat_from(typing: Any, array: Any, offset: Any) -> Any:
+    """Broadcast the element at a flat index of a C-ordered float64 array to all eight lanes."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         data = context.make_array(signature.args[0])(context, builder, arguments[0]).data
         value = builder.load(builder.gep(data, [arguments[1]]))
-        return _spread(builder, value)
+        return _splat(builder, value)
 
-    return _lanes(array, types.int64), lower
+    return _vector_type(array, types.int64), lower
 
 
 @extending.intrinsic
-def first_of(typing: Any, values: Any, others: Any, count: Any) -> Any:
+def blend(typing: Any, values: Any, others: Any, count: Any) -> Any:
     """Combine the first `count` lanes of `values` with the remaining lanes of `others`."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         values, others, count = arguments
-        numbers = ir.VectorType(ir.IntType(64), LANES)
-        places = ir.Constant(numbers, list(range(LANES)))
-        counts = _spread(builder, count)
-        return builder.select(builder.icmp_signed("<", places, counts), values, others)
+        int_vector = ir.VectorType(ir.IntType(64), LANES)
+        indices = ir.Constant(int_vector, list(range(LANES)))
+        counts = _splat(builder, count)
+        return builder.select(builder.icmp_signed("<", indices, counts), values, others)
 
-    return _lanes(_lanes, _lanes, types.int64), lower
-
-
-@extending.intrinsic
-def smaller(typing: Any, a: Any, b: Any) -> Any:
-    """Take the smaller number in each lane; b if one of them is NaN."""
-    return _lanes(_lanes, _lanes), _chosen("<")
+    return _vector_type(_vector_type, _vector_type, types.int64), lower
 
 
 @extending.intrinsic
-def larger(typing: Any, a: Any, b: Any) -> Any:
-    """Take the larger number in each lane; b if one of them is NaN."""
-    return _lanes(_lanes, _lanes), _chosen(">")
+def minimum(typing: Any, a: Any, b: Any) -> Any:
+    """Return the element-wise minimum, taking `b` wherever either value is NaN."""
+    return _vector_type(_vector_type, _vector_type), _lower_select("<")
 
 
-def _chosen(comparison: str) -> Any:
+@extending.intrinsic
+def maximum(typing: Any, a: Any, b: Any) -> Any:
+    """Return the element-wise maximum, taking `b` wherever either value is NaN."""
+    return _vector_type(_vector_type, _vector_type), _lower_select(">")
+
+
+def _lower_select(comparison: str) -> Any:
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return builder.select(builder.fcmp_ordered(comparison, *arguments), *arguments)
 
@@ -164,7 +166,7 @@ def _chosen(comparison: str) -> Any:
 
 @extending.intrinsic
 def total(typing: Any, values: Any) -> Any:
-    """Add the eight lanes: neighbours first, then neighbouring sums."""
+    """Sum the eight lanes pairwise: first adjacent lanes, then adjacent partial sums."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         values = arguments[0]
@@ -175,44 +177,44 @@ def total(typing: Any, values: Any) -> Any:
             values = builder.fadd(even, odd)
         return builder.extract_element(values, ir.Constant(ir.IntType(32), 0))
 
-    return types.float64(_lanes), lower
+    return types.float64(_vector_type), lower
 
 
 @extending.intrinsic
 def totals(typing: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, h: Any) -> Any:
-    """Compute `total` of eight values at once."""
+    """Compute the `total` of each of eight vectors, and return the results as one vector."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         values = list(arguments)
         width = 1
-        # Each step adds neighbouring lanes of two values and interleaves the sums.
+        # Each step adds adjacent lanes within two vectors and interleaves the partial sums.
         while len(values) > 1:
             values = [
-                _added_neighbours(builder, values[k], values[k + 1], width)
+                _add_adjacent(builder, values[k], values[k + 1], width)
                 for k in range(0, len(values), 2)
             ]
             width *= 2
         return values[0]
 
-    return _lanes(*[_lanes] * LANES), lower
+    return _vector_type(*[_vector_type] * LANES), lower
 
 
-def _added_neighbours(builder: Any, a: Any, b: Any, width: int) -> Any:
+def _add_adjacent(builder: Any, a: Any, b: Any, width: int) -> Any:
     left: list[int] = []
     for start in range(0, LANES, 2 * width):
         left += [*range(start, start + width), *range(LANES + start, LANES + start + width)]
-    right = [place + width for place in left]
+    right = [index + width for index in left]
     return builder.fadd(
         builder.shuffle_vector(a, b, _mask(left)), builder.shuffle_vector(a, b, _mask(right))
     )
 
 
-def _spread(builder: Any, value: Any) -> Any:
-    none = ir.Constant(ir.VectorType(value.type, LANES), ir.Undefined)
-    one = builder.insert_element(none, value, ir.Constant(ir.IntType(32), 0))
+def _splat(builder: Any, value: Any) -> Any:
+    undefined = ir.Constant(ir.VectorType(value.type, LANES), ir.Undefined)
+    one = builder.insert_element(undefined, value, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(one, one, _mask([0] * LANES))
 
 
-def _mask(places: Any) -> Any:
-    chosen = list(places)
+def _mask(indices: Any) -> Any:
+    chosen = list(indices)
     return ir.Constant(ir.VectorType(ir.IntType(32), len(chosen)), chosen)

@@ -1,4 +1,4 @@
-"""Sums over the stored values of sparse rows."""
+"""Kernels for sums over the stored values of a CSR matrix."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled, read_only
+from dask_dml._matrix.kernels.jit import compiled, read_only, writable
 from dask_dml._matrix.kernels.products import complete_gram
 from dask_dml._utils.typing import Array
 
 
 @dataclass(frozen=True, slots=True)
 class CsrRows:
-    """Rows in canonical CSR form; see `ImplicitRows` for the methods."""
+    """Rows in canonical CSR format. The methods are documented in `ImplicitRows`."""
 
     data: NDArray[Any]  # float32 or float64
     indices: NDArray[Any]
@@ -32,7 +32,7 @@ class CsrRows:
     def __getitem__(self, rows: slice) -> Self:
         return replace(self, indptr=self.indptr[rows.start : rows.stop + 1])
 
-    def find_full_columns(self) -> NDArray[np.bool_]:
+    def detect_full_columns(self) -> NDArray[np.bool_]:
         count = np.zeros(self.n_columns, dtype=np.int64)
         self._run(_count_rows, count)
         return np.asarray(count == self.shape[0])
@@ -44,11 +44,11 @@ class CsrRows:
         self._run(_add_gradient, shift, residuals, gradient)
 
     def start_gram(self) -> Array:
-        """Return the upper triangle of a Gram matrix, with ones last."""
+        """Return a zero matrix for accumulating the upper triangle, with the intercept last."""
         return np.zeros((self.n_columns + 1,) * 2)
 
-    def add_gram(self, shift: Array, curvatures: Array, sums: Array) -> None:
-        self._run(_add_gram, shift, curvatures, sums)
+    def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
+        self._run(_add_gram, shift, hessians, sums)
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
         return complete_gram(sums, center)
@@ -131,21 +131,24 @@ def _add_gram(
     indices: Any,
     indptr: Any,
     shift: Array,
-    curvatures: Array,
+    hessians: Array,
     gram: Array,
 ) -> None:
-    """Add to the upper triangle, which sorted columns with ones last never leave."""
+    """Add the weighted outer products of the rows to the upper triangle of a Gram matrix.
+
+    Column indices are sorted and the column of ones is last, so no write falls below the diagonal.
+    """
     ones = len(gram) - 1
     is_shifted = len(shift) > 0
-    for i in range(len(curvatures)):
-        curvature = curvatures[i]
+    for i in range(len(hessians)):
+        hessian = hessians[i]
         first, last = indptr[i], indptr[i + 1]
         for at in range(first, last):
             a = np.uint64(indices[at])
             x = np.float64(data[at])
             if is_shifted:
                 x -= shift[a]
-            scaled = curvature * x
+            scaled = hessian * x
             row = gram[a]
             for other in range(at, last):
                 b = np.uint64(indices[other])
@@ -154,11 +157,15 @@ def _add_gram(
                     y -= shift[b]
                 row[b] += scaled * y
             row[ones] += scaled
-        gram[ones, ones] += curvature
+        gram[ones, ones] += hessian
 
 
 def _count_rows(data: Any, indices: Any, indptr: Any, count: NDArray[np.int64]) -> None:
-    """Count until every column has missed a row. Columns with values in all rows count right."""
+    """Count, for each column, the leading rows that all store a value in it.
+
+    The count equals the number of rows only for full columns. The loop stops early as soon as no
+    column can be full.
+    """
     for i in range(len(indptr) - 1):
         n_left = 0
         for at in range(indptr[i], indptr[i + 1]):
@@ -191,11 +198,11 @@ def _add_moments(
             count[j] += 1
 
 
-# Types of the arguments after the rows.
+# Numba types of each kernel's arguments after data, indices and indptr.
 _ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
-    _put_scores: (read_only(1), read_only(2), read_only(1), changed(2)),
-    _add_gradient: (read_only(1), read_only(2), changed(2)),
-    _add_gram: (read_only(1), read_only(1), changed(2)),
-    _count_rows: (changed(1, types.int64),),
-    _add_moments: (read_only(1), changed(2), changed(1, types.int64)),
+    _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
+    _add_gradient: (read_only(1), read_only(2), writable(2)),
+    _add_gram: (read_only(1), read_only(1), writable(2)),
+    _count_rows: (writable(1, types.int64),),
+    _add_moments: (read_only(1), writable(2), writable(1, types.int64)),
 }

@@ -1,5 +1,6 @@
-"""Compiled loops over binned rows; `_matrix.kernels` has the rules of compiled functions.
+"""Numba kernels for binned data. They follow the conventions described in `_matrix.kernels`.
 
-Bins are bytes (n, w). The first ``n_narrow`` columns of a table take one each. The others have more
-than 256 bins and take two, the low one first.
+The binned data is a uint8 array of shape (n, width). The first ``n_narrow`` features are *narrow*
+and take one byte each. The remaining features are *wide*: they have more than 256 bins and take two
+bytes each, in little-endian order.
 """

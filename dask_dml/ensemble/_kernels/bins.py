@@ -1,4 +1,4 @@
-"""Finds and reads the bins of rows."""
+"""Kernels that map feature values to bins and read bins back."""
 
 from __future__ import annotations
 
@@ -8,62 +8,63 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled_late, inlined, read_only
+from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, writable
 from dask_dml._utils.typing import Array
 
 
 @inlined
 def get_bin(bins: Any, row: int, column: int, n_narrow: int) -> Any:
-    """Return the bin of a row in a column of the table."""
+    """Return the bin of one sample for one feature, which may be narrow or wide."""
     if column < n_narrow:
         return np.int64(bins[row, column])
     low = 2 * column - n_narrow
     return np.int64(bins[row, low]) + 256 * np.int64(bins[row, low + 1])
 
 
-@compiled_late(
+@lazy_jit(
     read_only(2),
     read_only(1, np.int64),
     read_only(1),
     read_only(1, np.int64),
     read_only(1, np.uint8),
     types.int64,
-    changed(2, types.uint8),
+    writable(2, types.uint8),
 )
-def find_bins(
+def map_to_bins(
     values: Array,
     columns: NDArray[np.int64],
-    edges: Array,
+    bin_thresholds: Array,
     starts: NDArray[np.int64],
     is_category: NDArray[np.uint8],
     n_narrow: int,
     bins: NDArray[np.uint8],
 ) -> None:
-    """Write the bin of each value of some columns; missing values have bin 0.
+    """Map the values of the given columns to bins, and write them to ``bins``.
 
-    Column c has the sorted edges ``edges[starts[c] : starts[c + 1]]``, whose number is one less
-    than a power of two, as NaN fills them up. A number has the bin 1 + the number of edges
-    below it. The edges of categories are their values, and other values are missing.
+    Feature c has the sorted thresholds ``bin_thresholds[starts[c] : starts[c + 1]]``, padded with
+    NaN so that their number is one less than a power of two. Missing values go to bin 0. A numeric
+    value goes to bin 1 + the number of thresholds below it. For a categorical feature, the
+    thresholds are the known categories, and any other value is treated as missing.
     """
     n_rows = len(values)
     column, below = np.empty(n_rows), np.empty(n_rows, np.uint64)
     for c in range(len(columns)):
-        own = edges[starts[c] : starts[c + 1]]
+        thresholds = bin_thresholds[starts[c] : starts[c + 1]]
         for i in range(n_rows):
             column[i], below[i] = values[i, columns[c]], 0
-        # Step by step for all rows, and without a branch: this is compiled to vector instructions.
-        step = np.uint64((len(own) + 1) // 2)
+        # This binary search advances all samples together and has no branches, so it vectorises.
+        step = np.uint64((len(thresholds) + 1) // 2)
         while step > 0:
             for i in range(n_rows):
-                below[i] += step * np.uint64(own[below[i] + step - np.uint64(1)] < column[i])
+                below[i] += step * np.uint64(thresholds[below[i] + step - np.uint64(1)] < column[i])
             step >>= np.uint64(1)
         for i in range(n_rows):
             is_known = column[i] == column[i]
             if is_category[c]:
-                is_known = below[i] < len(own) and own[below[i]] == column[i]
-            found = np.int64(below[i]) + 1 if is_known else 0
+                is_known = below[i] < len(thresholds) and thresholds[below[i]] == column[i]
+            bin_index = np.int64(below[i]) + 1 if is_known else 0
             if c < n_narrow:
-                bins[i, c] = found
+                bins[i, c] = bin_index
             else:
-                bins[i, 2 * c - n_narrow] = found & 255
-                bins[i, 2 * c - n_narrow + 1] = found >> 8
+                bins[i, 2 * c - n_narrow] = bin_index & 255
+                bins[i, 2 * c - n_narrow + 1] = bin_index >> 8

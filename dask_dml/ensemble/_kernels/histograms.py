@@ -1,8 +1,9 @@
-"""Parts the rows of nodes, and adds up their derivatives by bin, in whole numbers.
+"""Kernels that quantise gradients, partition samples and build histograms.
 
-Whole numbers have the same sum in any order. The gradient, the curvature and the count of a row
-stand in one integer of 64 bits, so that one addition does for three. After at most 8,191 rows, the
-sums are moved to integers of 32 bits, for which `Scale` leaves enough room.
+Histograms are built from integers, whose sum does not depend on the order of addition. A sample's
+gradient, hessian and count are packed into one 64-bit integer, so a single addition updates all
+three. After at most 8,191 samples, the packed sums are flushed to 32-bit histograms.
+`GradientScale` chooses the quantisation so that neither can overflow.
 """
 
 from __future__ import annotations
@@ -15,186 +16,204 @@ import numpy as np
 from numba import carray, types  # type: ignore[attr-defined]
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import as_pointer, changed, compiled_late, inlined, read_only
+from dask_dml._matrix.kernels.jit import as_pointer, inlined, lazy_jit, read_only, writable
 from dask_dml._matrix.kernels.simd import prefetch
 
-_MOST_ROWS, _COUNT_BITS = 8191, 13
-# Fewest and most bits for the curvature of one row, unless all curvatures are whole numbers. There
-# is one bit more, since it may be rounded up.
-_CURVATURE_BITS, _MOST_CURVATURE_BITS = 11, 15
+_FLUSH_SAMPLES, _COUNT_BITS = 8191, 13
+# Minimum and maximum number of bits for one sample's hessian, unless all hessians are integers.
+# One extra bit is reserved, because stochastic rounding may round up.
+_HESSIAN_BITS, _MAX_HESSIAN_BITS = 11, 15
 _SUM_BITS = 31
-_LEAST_LEVELS = 16
-_DRAW = 2.0**-32  # makes numbers from 0 to 1 of 32 random bits
-# Rows whose memory is requested in advance.
-_ROWS_AHEAD = 48
-# Unsigned numbers, since numba lets signed ones count from the end of an array.
-_NONE, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
-# Columns whose additions the compiler writes out one by one, which is faster than a loop.
+_MIN_QUANTIZATION_STEPS = 16
+_DRAW = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
+# We prefetch the data of the sample that comes this many iterations later.
+_PREFETCH_DISTANCE = 48
+# Unsigned indices avoid numba's wraparound check for negative indices.
+_ZERO, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
+# The loop over features is unrolled for up to this many features, which makes it faster.
 _UNROLLED = 32
 
 
-class Scale(NamedTuple):
-    """Factors by which derivatives become whole numbers, powers of two.
+class GradientScale(NamedTuple):
+    """Scale factors, both powers of two, that quantise gradients and hessians to integers.
 
-    Neither a row nor the sum of all rows is too large then.
+    They are chosen so that neither a single sample nor the sum over all samples overflows.
     """
 
     gradient: float
-    curvature: float
-    curvature_bits: int
+    hessian: float
+    hessian_bits: int
 
     @property
-    def least_curvature(self) -> float:
-        """Smaller sums of curvatures may be made of rounding errors, unless there are none."""
-        is_exact = self.curvature_bits < _CURVATURE_BITS
-        return np.finfo(np.float64).tiny if is_exact else _LEAST_LEVELS / self.curvature
+    def min_hessian(self) -> float:
+        """Smallest sum of hessians that can be distinguished from quantisation noise.
+
+        Integer hessians are represented exactly, so in that case any positive sum is meaningful.
+        """
+        is_exact = self.hessian_bits < _HESSIAN_BITS
+        return np.finfo(np.float64).tiny if is_exact else _MIN_QUANTIZATION_STEPS / self.hessian
 
     @classmethod
-    def choose(cls, *measures: Sequence[float]) -> Self:
-        """Choose factors for a tree, given what `keep_derivatives` measures."""
-        largest, total, parts = measures
-        is_exact = parts[1] == 0.0 and largest[1] < 2**_CURVATURE_BITS and total[1] < 2**_SUM_BITS
-        choices, bits = list[Self](), range(_CURVATURE_BITS, _MOST_CURVATURE_BITS + 1)
-        for own in [max(int(largest[1]).bit_length(), 1)] if is_exact else bits:
-            units = largest[1] / (2.0**own - 1.0), total[1] / 2.0 ** (_SUM_BITS - 1)
-            curvature = 1.0 if is_exact else _find_power(*units)
-            choices.append(cls(_scale_gradients(own, largest[0], total[0]), curvature, own))
+    def choose(cls, *gradient_stats: Sequence[float]) -> Self:
+        """Choose the scale for one tree from the statistics that `store_gradients` collects."""
+        largest, total, fractional = gradient_stats
+        is_exact = (
+            fractional[1] == 0.0 and largest[1] < 2**_HESSIAN_BITS and total[1] < 2**_SUM_BITS
+        )
+        choices, bits = list[Self](), range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
+        for n_bits in [max(int(largest[1]).bit_length(), 1)] if is_exact else bits:
+            units = largest[1] / (2.0**n_bits - 1.0), total[1] / 2.0 ** (_SUM_BITS - 1)
+            hessian = 1.0 if is_exact else _compute_power_of_two(*units)
+            choices.append(cls(_scale_gradients(n_bits, largest[0], total[0]), hessian, n_bits))
         return max(choices, key=lambda each: min(each[0] * total[0], each[1] * total[1]))
 
 
-def _scale_gradients(curvature_bits: int, largest: float, total: float) -> float:
-    """Return the factor for gradients, which get the bits that curvatures and counts leave.
+def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
+    """Return the scale factor for gradients, which get the bits left by the hessian and the count.
 
-    A row has 32 bits, and the sum of `_MOST_ROWS` has 64. This sum is small enough if each row is,
-    or if all rows together are: so a few rows may have very large gradients.
+    A single sample must fit in 32 bits, and the sum of `_FLUSH_SAMPLES` samples in 64 bits. That
+    sum fits if every sample is small enough, or if the total over all samples is. The second
+    condition allows a few samples to have very large gradients.
     """
-    row_bits, sum_bits = 30 - curvature_bits, 62 - 2 * _COUNT_BITS - curvature_bits
+    row_bits, sum_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
     small_rows = largest / (2.0 ** (sum_bits - _COUNT_BITS) - 1.0)
     small_sum = total / (2.0**sum_bits - 2.0**_COUNT_BITS)
     units = largest / (2.0**row_bits - 1.0), total / 2.0 ** (_SUM_BITS - 1)
-    return _find_power(*units, min(small_rows, small_sum))
+    return _compute_power_of_two(*units, min(small_rows, small_sum))
 
 
-def _find_power(*units: float) -> float:
-    """Return a power of two whose inverse is larger than each of these units, by up to twice."""
+def _compute_power_of_two(*units: float) -> float:
+    """Return the largest power of two whose reciprocal is greater than each of the ``units``."""
     return 2.0 ** -math.frexp(max(units))[1]
 
 
-@compiled_late(
-    changed(1, types.int32),
+@lazy_jit(
+    writable(1, types.int32),
     types.int64,
     types.uint64,
     types.float64,
     types.float64,
     types.int64,
 )
-def pack(
+def quantize_gradients(
     memory: NDArray[np.int32],
     first: int,
     seed: int,
     gradient_scale: float,
-    curvature_scale: float,
-    curvature_bits: int,
+    hessian_scale: float,
+    hessian_bits: int,
 ) -> None:
-    """Make one whole number of the gradient and the curvature of each row.
+    """Quantise each sample's gradient and hessian, and pack both into one int32.
 
-    Both stand in the ``memory`` (2 n,) as float32, one after the other, and the results replace its
-    first half. They are rounded up or down at random, so that sums keep their expected values; the
-    draws depend on the ``seed`` and the numbers of the rows, which count from a ``first`` one.
+    On entry, ``memory`` (2 n,) holds interleaved float32 gradients and hessians. The packed
+    integers overwrite its first half. Rounding is stochastic, which keeps the sums unbiased. The
+    random numbers depend only on ``seed`` and on each sample's global index, which starts at
+    ``first``.
     """
     derivatives = memory.view(np.float32)
     for i in range(len(memory) // 2):
-        # splitmix64, whose two halves are independent draws.
+        # This is splitmix64. The two halves of its output serve as independent random numbers.
         draw = (np.uint64(first + i) + seed) * np.uint64(0x9E3779B97F4A7C15)
         draw = (draw ^ (draw >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         draw = (draw ^ (draw >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
         draw ^= draw >> np.uint64(31)
         up, down = np.int64(draw >> np.uint64(32)), np.int64(draw & np.uint64(0xFFFFFFFF))
         high = np.floor(np.float64(derivatives[2 * i]) * gradient_scale + up * _DRAW)
-        low = np.floor(np.float64(derivatives[2 * i + 1]) * curvature_scale + down * _DRAW)
-        memory[i] = (np.int64(high) << (curvature_bits + 1)) + np.int64(low)
+        low = np.floor(np.float64(derivatives[2 * i + 1]) * hessian_scale + down * _DRAW)
+        memory[i] = (np.int64(high) << (hessian_bits + 1)) + np.int64(low)
 
 
-@compiled_late(
+@lazy_jit(
     read_only(2, np.int64),
     types.int64,
     types.int64,
     types.int64,
     read_only(1, np.int64),
     read_only(1, np.int64),
-    changed(3, types.int32),
+    writable(3, types.int32),
 )
-def add_histograms(
+def build_histograms(
     blocks: NDArray[np.int64],
     width: int,
     n_narrow: int,
-    curvature_bits: int,
-    counted: NDArray[np.int64],
+    hessian_bits: int,
+    nodes: NDArray[np.int64],
     offsets: NDArray[np.int64],
-    sums: NDArray[np.int32],
+    histograms: NDArray[np.int32],
 ) -> None:
-    """Add up gradients, curvatures and rows by bin, for some nodes of a tree.
+    """Build the histograms of gradients, hessians and sample counts for the ``nodes`` of one tree.
 
-    ``blocks`` (m, 8) has the number of rows of each block, and the addresses of its bins (n,
-    width), its memory (see `pack`), the order of its rows, and the ``spans`` (nodes, 2, 2): the
-    rows that are counted in a node are ``order[spans[node, 0, 0] : spans[node, 0, 1]]``. The last
-    three are for `part_rows`: the address of bins in any layout, and the bytes from one row and
-    from one column to the next.
-    ``offsets`` has the first bin of each column among those of all columns, and the number of all.
-    ``sums`` has the shape (nodes, 3, bins), and is overwritten.
+    ``blocks`` has shape (m, 8), with one row per block that holds:
+
+    - 0: the number of samples n;
+    - 1: the address of the binned data, shape (n, width);
+    - 2: the address of the packed gradients (see `quantize_gradients`);
+    - 3: the address of ``sample_indices``, shape (n,);
+    - 4: the address of ``spans``, shape (nodes, 2, 2). The in-bag samples of a node, from which its
+      histogram is built, are ``sample_indices[spans[node, 0, 0] : spans[node, 0, 1]]``;
+    - 5 to 7: the address of the binned data in either memory order, and its row and column strides
+      in bytes. Only `partition_samples` uses these.
+
+    ``offsets`` holds the index of each feature's first bin in a histogram, followed by the total
+    number of bins. The output ``histograms`` has shape (nodes, 3, bins) and is overwritten.
     """
     n_columns = len(offsets) - 1
-    # Narrow columns have 256 places each, whose numbers are constants for the compiler. They are
-    # added in fours; if the last four reach into wide columns, those bytes go to spare places.
+    # Each narrow feature gets 256 scratch slots, so its offset is a compile-time constant. Features
+    # are processed four at a time. If the last four bytes include part of a wide feature, those
+    # bytes are accumulated in spare slots that are never read.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
     starts = np.array([256 * c for c in range(n_columns + 1)])
     starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
     for c in range(n_narrow, n_columns):
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
     scratch = np.zeros(starts[n_columns], np.int64)
-    for s in range(len(counted)):
-        sums[s], n_added = 0, 0
+    for s in range(len(nodes)):
+        histograms[s], n_added = 0, 0
         for block in range(len(blocks)):
             n_rows = blocks[block, 0]
             flat = carray(as_pointer(blocks[block, 1]), (n_rows * width,), np.uint8)
             packed = carray(as_pointer(blocks[block, 2]), (n_rows,), np.int32)
-            order = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
-            spans = carray(as_pointer(blocks[block, 4]), (counted[s] + 1, 2, 2), np.int64)
-            first, stop = spans[counted[s], 0, 0], spans[counted[s], 0, 1]
+            sample_indices = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
+            spans = carray(as_pointer(blocks[block, 4]), (nodes[s] + 1, 2, 2), np.int64)
+            first, stop = spans[nodes[s], 0, 0], spans[nodes[s], 0, 1]
             while first < stop:
-                if n_added == _MOST_ROWS:
-                    _unpack(scratch, starts, offsets, curvature_bits, sums[s])
+                if n_added == _FLUSH_SAMPLES:
+                    _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
                     n_added = 0
-                last = min(first + _MOST_ROWS - n_added, stop)
-                rows, layout = order[first:last], (width, n_narrow, n_unrolled)
-                _add_rows(flat, layout, packed, curvature_bits, rows, starts, scratch)
+                last = min(first + _FLUSH_SAMPLES - n_added, stop)
+                rows, layout = sample_indices[first:last], (width, n_narrow, n_unrolled)
+                _add_samples(flat, layout, packed, hessian_bits, rows, starts, scratch)
                 n_added += last - first
                 first = last
-        _unpack(scratch, starts, offsets, curvature_bits, sums[s])
+        _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
 
 
 @inlined
-def _add_rows(
+def _add_samples(
     flat: NDArray[np.uint8],
     layout: tuple[int, int, int],
     packed: NDArray[np.int32],
-    curvature_bits: int,
+    hessian_bits: int,
     rows: NDArray[np.int32],
     starts: NDArray[np.int64],
     scratch: NDArray[np.int64],
 ) -> None:
-    """Add the numbers of some rows in all columns, whose places have these ``starts``."""
+    """Add the packed gradients of ``rows`` to the scratch histogram of every feature.
+
+    ``starts`` holds the first slot of each feature in ``scratch``.
+    """
     last, (width, n_narrow, n_unrolled) = len(rows) - 1, layout
-    for k in range(min(len(rows), _ROWS_AHEAD)):
-        _request_row(flat, width, packed, rows[k])
+    for k in range(min(len(rows), _PREFETCH_DISTANCE)):
+        _prefetch_sample(flat, width, packed, rows[k])
     for k in range(len(rows)):
-        _request_row(flat, width, packed, rows[np.uint64(min(k + _ROWS_AHEAD, last))])
+        _prefetch_sample(flat, width, packed, rows[np.uint64(min(k + _PREFETCH_DISTANCE, last))])
         i = np.uint64(rows[k])
-        value, row = _widen(packed[i], curvature_bits), i * np.uint64(width)
+        value, row = _widen(packed[i], hessian_bits), i * np.uint64(width)
         for group in range(0, _UNROLLED, 4):
             if group >= n_unrolled:
                 break
-            # Read first: for all the compiler knows, an addition may change the bins.
+            # We load all four bins first, because the compiler must assume that a write to
+            # `scratch` could change them.
             at = row + np.uint64(group)
             four = flat[at], flat[at + _ONE], flat[at + _TWO], flat[at + _THREE]
             for j in range(4):
@@ -209,18 +228,20 @@ def _add_rows(
 
 
 @inlined
-def _request_row(flat: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int) -> None:
+def _prefetch_sample(
+    flat: NDArray[np.uint8], width: int, packed: NDArray[np.int32], i: int
+) -> None:
     prefetch(packed, i)
     prefetch(flat, i * width)
     prefetch(flat, i * width + width - 1)
 
 
 @inlined
-def _widen(packed: int, curvature_bits: int) -> Any:
-    """Make room for sums between the gradient, the curvature, and the count of one row."""
-    value, bits = np.int64(packed), curvature_bits + 1
-    curvature = value & ((1 << bits) - 1)
-    return ((value >> bits) << (bits + 2 * _COUNT_BITS)) + (curvature << _COUNT_BITS) + 1
+def _widen(packed: int, hessian_bits: int) -> Any:
+    """Expand a packed sample to 64 bits, leaving headroom to sum gradient, hessian and count."""
+    value, bits = np.int64(packed), hessian_bits + 1
+    hessian = value & ((1 << bits) - 1)
+    return ((value >> bits) << (bits + 2 * _COUNT_BITS)) + (hessian << _COUNT_BITS) + 1
 
 
 @inlined
@@ -228,23 +249,23 @@ def _unpack(
     scratch: NDArray[np.int64],
     starts: NDArray[np.int64],
     offsets: NDArray[np.int64],
-    curvature_bits: int,
-    sums: NDArray[np.int32],
+    hessian_bits: int,
+    histogram: NDArray[np.int32],
 ) -> None:
-    """Add packed numbers to the sums (3, bins) of a node, and set them to 0."""
-    shift = curvature_bits + 1 + 2 * _COUNT_BITS
-    mask = (1 << (curvature_bits + 1 + _COUNT_BITS)) - 1
-    gradients, curvatures, counts = sums[0], sums[1], sums[2]
+    """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
+    shift = hessian_bits + 1 + 2 * _COUNT_BITS
+    mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
+    sum_gradients, sum_hessians, counts = histogram[0], histogram[1], histogram[2]
     for c in range(len(starts) - 1):
         start, offset = np.uint64(starts[c]), np.uint64(offsets[c])
         for b in range(np.uint64(offsets[c + 1]) - offset):
             value, scratch[start + b] = scratch[start + b], 0
-            gradients[offset + b] += np.int32(value >> shift)
-            curvatures[offset + b] += np.int32((value >> _COUNT_BITS) & mask)
-            counts[offset + b] += np.int32(value & _MOST_ROWS)
+            sum_gradients[offset + b] += np.int32(value >> shift)
+            sum_hessians[offset + b] += np.int32((value >> _COUNT_BITS) & mask)
+            counts[offset + b] += np.int32(value & _FLUSH_SAMPLES)
 
 
-@compiled_late(
+@lazy_jit(
     read_only(2, np.int64),
     types.int64,
     read_only(1, np.int64),
@@ -253,71 +274,76 @@ def _unpack(
     read_only(1, np.int64),
     read_only(2, np.uint8),
 )
-def part_rows(
+def partition_samples(
     blocks: NDArray[np.int64],
     n_narrow: int,
     n_done: NDArray[np.int64],
     first: int,
     nodes: NDArray[np.int64],
     columns: NDArray[np.int64],
-    rules: NDArray[np.uint8],
+    left_masks: NDArray[np.uint8],
 ) -> None:
-    """Do splits of a tree, of which each block may have done some before.
+    """Partition the samples of each block according to a sequence of splits.
 
-    The rows of a node that go left are moved before those that go right, both those that are
-    counted and the others. ``rules[i, b]`` is 1 if rows with bin b in the column of split i go
-    left. See `Splits` for ``first`` and ``nodes``, and `add_histograms` for ``blocks``.
+    Each block skips its first ``n_done`` splits, which it has already applied. Within a node, the
+    samples that go left are moved in front of those that go right, separately for the in-bag and
+    the out-of-bag samples. ``left_masks[i, b]`` is 1 if split i sends bin b of its feature to the
+    left. See `Splits` for ``first`` and ``nodes``, and `build_histograms` for ``blocks``.
     """
     for block in range(len(blocks)):
         n_rows, last_node = blocks[block, 0], 2 * (first + len(nodes)) + 1
-        # The second half of the memory is free, see `pack`.
+        # `quantize_gradients` leaves the second half of the gradient buffer free for scratch use.
         scratch = carray(as_pointer(blocks[block, 2]), (2 * n_rows,), np.int32)[n_rows:]
-        order = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
+        sample_indices = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
         spans = carray(as_pointer(blocks[block, 4]), (last_node, 2, 2), np.int64)
         row_bytes, column_bytes = np.uint64(blocks[block, 6]), np.uint64(blocks[block, 7])
         for i in range(n_done[block], len(nodes)):
-            column, rule, child = columns[i], rules[i], 2 * (first + i) + 1
+            column, left_mask, child = columns[i], left_masks[i], 2 * (first + i) + 1
             is_wide = column >= n_narrow
-            place = 2 * column - n_narrow if is_wide else column
-            start_of_column = blocks[block, 5] + place * blocks[block, 7]
+            byte_index = 2 * column - n_narrow if is_wide else column
+            start_of_column = blocks[block, 5] + byte_index * blocks[block, 7]
             bins = carray(as_pointer(start_of_column), (n_rows * blocks[block, 6],), np.uint8)
             for group in range(2):
                 start, stop = spans[nodes[i], group, 0], spans[nodes[i], group, 1]
-                rows = order[start:stop]
-                if is_wide:  # a loop of its own, so that the usual one has no branch
-                    middle = start + _part(rows, bins, row_bytes, column_bytes, rule, scratch)
+                rows = sample_indices[start:stop]
+                # Separate calls let the compiler drop the branch from the common, narrow case.
+                if is_wide:
+                    middle = start + _partition(
+                        rows, bins, row_bytes, column_bytes, left_mask, scratch
+                    )
                 else:
-                    middle = start + _part(rows, bins, row_bytes, _NONE, rule, scratch)
+                    middle = start + _partition(rows, bins, row_bytes, _ZERO, left_mask, scratch)
                 spans[child, group, 0], spans[child, group, 1] = start, middle
                 spans[child + 1, group, 0], spans[child + 1, group, 1] = middle, stop
 
 
 @inlined
-def _part(
+def _partition(
     rows: NDArray[np.int32],
     bins: NDArray[np.uint8],
     row_bytes: np.uint64,
     high_offset: np.uint64,
-    rule: NDArray[np.uint8],
+    left_mask: NDArray[np.uint8],
     scratch: NDArray[np.int32],
 ) -> Any:
-    """Move the rows that go left before the others, and return their number.
+    """Move the samples that go left in front of the others, and return how many go left.
 
-    Bins of two bytes have the second one ``high_offset`` bytes later; for others this is 0.
+    For a wide feature, ``high_offset`` is the distance in bytes from the low byte of a bin to its
+    high byte. For a narrow feature, it is 0.
     """
-    left, right = _NONE, _NONE
+    left, right = _ZERO, _ZERO
     for k in range(len(rows)):
         row = rows[k]
         at = np.uint64(row) * row_bytes
         b = np.uint64(bins[at])
         if high_offset:
             b += _BINS * np.uint64(bins[at + high_offset])
-        goes_left = np.uint64(rule[b])
-        # Written to both places, of which one is kept: a branch would be mispredicted.
+        goes_left = np.uint64(left_mask[b])
+        # Writing to both sides and advancing only one avoids a branch that is hard to predict.
         rows[left] = row
         scratch[right] = row
         left += goes_left
         right += _ONE - goes_left
-    for k in range(right):  # numba takes several times as long to copy a slice
+    for k in range(right):  # In numba, this loop is several times faster than a slice assignment.
         rows[left + np.uint64(k)] = scratch[k]
     return np.int64(left)

@@ -1,4 +1,4 @@
-"""Finds the best splits of nodes, given their histograms."""
+"""Kernels that find the best split of each node from its histogram."""
 
 from __future__ import annotations
 
@@ -8,140 +8,162 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import changed, compiled_late, inlined, read_only
+from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, writable
 from dask_dml._utils.typing import Array
 
-# Categories with fewer rows in a node always go right. The score by which categories are sorted
-# and the gain of their split are shrunk, since the best of many groups looks better than it is.
-_LEAST_ROWS_OF_CATEGORY, _SHRINKAGE, _MOST_CATEGORIES = 10, 10.0, 32
-# Rows by which the groups that are tried differ at least, from each other and from none and all.
-_LEAST_ROWS_OF_GROUP = 100
-# Neither is needed in columns with so few bins, the one for missing values included.
+# A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right. The best
+# of many candidate subsets looks better than it is, so `_SHRINKAGE` regularises both the score that
+# sorts the categories and the gain of the split. At most `_MAX_LEFT_CATEGORIES` categories go left.
+_MIN_CATEGORY_SAMPLES, _SHRINKAGE, _MAX_LEFT_CATEGORIES = 10, 10.0, 32
+# Successive candidate subsets differ by at least this many samples, and so do the first from the
+# empty set and the last from the whole node.
+_MIN_SUBSET_SAMPLES = 100
+# Features with at most this many bins, including the bin for missing values, need neither the
+# shrinkage of the gain nor the minimum difference between subsets.
 _FEW_BINS = 5
 
 
-@compiled_late(
+@lazy_jit(
     read_only(3, np.int32),
     read_only(2, np.int64),
-    changed(3, types.int32),
+    writable(3, types.int32),
     read_only(1, np.int64),
     read_only(1, np.uint8),
     read_only(2, np.uint8),
     read_only(1, np.int64),
     read_only(2),
     read_only(1),
-    changed(1),
-    changed(1, types.int64),
-    changed(2, types.uint8),
-    changed(2),
+    writable(1),
+    writable(1, types.int64),
+    writable(2, types.uint8),
+    writable(2),
 )
-def find_splits(
-    counted: NDArray[np.int32],
-    places: NDArray[np.int64],
-    sums: NDArray[np.int32],
+def find_best_splits(
+    new_histograms: NDArray[np.int32],
+    slots: NDArray[np.int64],
+    histograms: NDArray[np.int32],
     offsets: NDArray[np.int64],
     is_category: NDArray[np.uint8],
     is_allowed: NDArray[np.uint8],
-    direction: NDArray[np.int64],
+    monotonic_cst: NDArray[np.int64],
     bounds: Array,
     settings: Array,
     gains: Array,
     columns: NDArray[np.int64],
-    rules: NDArray[np.uint8],
+    left_masks: NDArray[np.uint8],
     left: Array,
 ) -> None:
-    """Find the best splits of some nodes and their siblings, two after each other.
+    """Find the best split of each node in a sequence of sibling pairs.
 
-    ``counted`` has the histograms (m, 3, bins) of the nodes, and ``sums`` those of the tree. Those
-    of node i and of its sibling belong at the two ``places[i]``, where the sibling finds that of
-    the parent. The root has no sibling, but -1.
-    ``settings`` has the units of gradients and curvatures, the L2 penalty, and the least number of
-    rows and the least curvature of a child. ``direction`` is 1 or -1 for columns along which
-    predictions may only rise or fall; they stay within the ``bounds`` (nodes, 2). Each node gets
-    the gain, the column, the rule of `part_rows`, and the gradient, curvature and rows of its left
-    child.
+    ``new_histograms`` (m, 3, bins) holds the histogram of the smaller node of each pair, and
+    ``histograms`` is the tree's histogram pool. Pair i is stored in the two pool slots
+    ``slots[i]``. The first slot receives the new histogram. The second holds the parent's histogram
+    on entry, and becomes the sibling's by histogram subtraction. The root has no sibling, so its
+    second slot is -1.
+
+    ``settings`` holds the quantisation steps of gradients and hessians, the L2 regularisation, and
+    the minimum sample count and minimum sum of hessians of a child. ``monotonic_cst`` is 1 or -1
+    for features with an increasing or decreasing constraint. Leaf values are clipped to ``bounds``,
+    shape (nodes, 2).
+
+    For each node, the outputs are the gain, the feature, the mask of bins that go left (see
+    `partition_samples`), and the left child's sum of gradients, sum of hessians and sample count.
     """
-    most_bins, node = rules.shape[1], np.empty(3)
-    # Sums up to each bin of a column. Views of arrays are made outside of the loop over columns,
-    # where each would take as long as fifty additions.
+    max_bins, node = left_masks.shape[1], np.empty(3)
+    # These arrays hold the cumulative sums over a feature's bins. Array views are created outside
+    # the loop over features, because each view costs as much as fifty additions.
     g_below, h_below, n_below = (
-        np.empty(most_bins, np.int32),
-        np.empty(most_bins, np.int32),
-        np.empty(most_bins, np.int32),
+        np.empty(max_bins, np.int32),
+        np.empty(max_bins, np.int32),
+        np.empty(max_bins, np.int32),
     )
-    found = np.empty(most_bins)
+    bin_gains = np.empty(max_bins)
     for s in range(len(gains)):
-        place = places[s // 2, s % 2]
-        kept, new = sums[place].ravel(), counted[s // 2].ravel()
-        for b in range(len(kept)):  # numba takes several times as long for whole arrays
-            kept[b] = kept[b] - new[b] if s % 2 else new[b]
-        g_sums, h_sums, n_sums = sums[place, 0], sums[place, 1], sums[place, 2]
-        node[0] = g_sums[: offsets[1]].sum() * settings[0]
-        node[1] = h_sums[: offsets[1]].sum() * settings[1]
-        node[2] = n_sums[: offsets[1]].sum()
-        limits, rule = bounds[s], rules[s]
+        slot = slots[s // 2, s % 2]
+        stored, new = histograms[slot].ravel(), new_histograms[s // 2].ravel()
+        # In numba, this loop is several times faster than the equivalent array expression.
+        for b in range(len(stored)):
+            stored[b] = stored[b] - new[b] if s % 2 else new[b]
+        sum_gradients, sum_hessians, counts = (
+            histograms[slot, 0],
+            histograms[slot, 1],
+            histograms[slot, 2],
+        )
+        node[0] = sum_gradients[: offsets[1]].sum() * settings[0]
+        node[1] = sum_hessians[: offsets[1]].sum() * settings[1]
+        node[2] = counts[: offsets[1]].sum()
+        limits, left_mask = bounds[s], left_masks[s]
         gains[s] = 0.0
         for c in range(len(offsets) - 1):
             if not is_allowed[s, c]:
                 continue
             start, size = offsets[c], offsets[c + 1] - offsets[c]
             if is_category[c]:
-                own, best = slice(start, start + size), gains[s]
+                feature_bins, best = slice(start, start + size), gains[s]
                 gain = _split_categories(
-                    g_sums[own],
-                    h_sums[own],
-                    n_sums[own],
+                    sum_gradients[feature_bins],
+                    sum_hessians[feature_bins],
+                    counts[feature_bins],
                     node,
                     limits,
                     settings,
                     gains[s],
-                    rule,
+                    left_mask,
                     left[s],
                 )
                 if gain > gains[s]:
                     gains[s], columns[s] = gain, c
                 continue
-            n_missing = n_sums[start]
-            # Missing values go right first, and then left if there are any.
+            n_missing = counts[start]
+            # Try sending missing values to the right and, if there are any, also to the left.
             for missing_left in range(2 if n_missing > 0 else 1):
                 g, h, n = np.int32(0), np.int32(0), np.int32(0)
                 if missing_left:
-                    g, h, n = g_sums[start], h_sums[start], n_missing
+                    g, h, n = sum_gradients[start], sum_hessians[start], n_missing
                 for b in range(1, size):
-                    # Unsigned, since numba lets signed numbers count from the end of an array.
+                    # Unsigned indices avoid numba's wraparound check for negative indices.
                     at, below = np.uint64(start + b), np.uint64(b)
-                    g = np.int32(g + g_sums[at])
-                    h = np.int32(h + h_sums[at])
-                    n = np.int32(n + n_sums[at])
+                    g = np.int32(g + sum_gradients[at])
+                    h = np.int32(h + sum_hessians[at])
+                    n = np.int32(n + counts[at])
                     g_below[below], h_below[below], n_below[below] = g, h, n
-                _find_gains(
-                    g_below, h_below, n_below, size, node, limits, settings, direction[c], found
+                _compute_gains(
+                    g_below,
+                    h_below,
+                    n_below,
+                    size,
+                    node,
+                    limits,
+                    settings,
+                    monotonic_cst[c],
+                    bin_gains,
                 )
-                if not _count_larger(found, size, gains[s]):
+                if not _count_larger(bin_gains, size, gains[s]):
                     continue
                 best = 0
                 for b in range(1, size):
-                    if found[b] > gains[s]:
-                        gains[s], best = found[b], b
+                    if bin_gains[b] > gains[s]:
+                        gains[s], best = bin_gains[b], b
                 if best > 0:
                     columns[s] = c
                     left[s, 0] = g_below[best] * settings[0]
                     left[s, 1] = h_below[best] * settings[1]
                     left[s, 2] = n_below[best]
-                    # Bins without rows are shared between both sides: later rows may have them.
+                    # The threshold goes in the middle of a run of empty bins, because new samples
+                    # may fall into those bins at prediction time.
                     last = best
                     while last + 1 < size and n_below[last + 1] == n_below[best]:
                         last += 1
                     best = (best + last) // 2 if last + 1 < size else last
-                    rule[:] = 0
-                    rule[1 : best + 1] = 1
-                    # If no value is missing here, later ones go where most rows go.
+                    left_mask[:] = 0
+                    left_mask[1 : best + 1] = 1
+                    # If the node saw no missing values, they go to the child with more samples.
                     goes_left = missing_left if n_missing > 0 else 2.0 * left[s, 2] > node[2]
-                    rule[0] = 1 if goes_left else 0
+                    left_mask[0] = 1 if goes_left else 0
 
 
 @inlined
-def _find_gains(
+def _compute_gains(
     g_below: NDArray[np.int32],
     h_below: NDArray[np.int32],
     n_below: NDArray[np.int32],
@@ -149,47 +171,49 @@ def _find_gains(
     node: Array,
     limits: Array,
     settings: Array,
-    direction: int,
-    found: Array,
+    monotonic_cst: int,
+    bin_gains: Array,
 ) -> None:
-    """Compute the gains of all thresholds of a column, given the sums up to each.
+    """Compute the gain of every threshold of one feature from the cumulative sums over its bins.
 
-    A gain is by how much a split lowers the objective, times two. It is 0 for children that are too
-    small, and for those in the wrong direction.
+    The gain is twice the decrease in the objective. It is set to 0 if a child would be too small,
+    or if the split would violate the monotonic constraint.
     """
     G, H, N = node[0], node[1], node[2]
-    g_unit, h_unit, penalty = settings[0], settings[1], settings[2]
-    least_rows, least_h, lower, upper = settings[3], settings[4], limits[0], limits[1]
-    before = G * _value(G, H, penalty, lower, upper)
-    # Choices instead of branches, so that the compiler computes several gains at once.
+    g_unit, h_unit, l2 = settings[0], settings[1], settings[2]
+    min_samples, min_hessian, lower, upper = settings[3], settings[4], limits[0], limits[1]
+    parent_loss = G * _compute_leaf_value(G, H, l2, lower, upper)
+    # Conditional expressions instead of branches let the compiler vectorise this loop.
     for b in range(size):
         g, h, n = g_below[b] * g_unit, h_below[b] * h_unit, np.float64(n_below[b])
-        left, right = -g / (h + penalty), (g - G) / (H - h + penalty)
+        left, right = -g / (h + l2), (g - G) / (H - h + l2)
         left = left if left > lower else lower
         left = left if left < upper else upper
         right = right if right > lower else lower
         right = right if right < upper else upper
-        gain = before - (g * left + (G - g) * right)
-        gain = gain if n >= least_rows else 0.0
-        gain = gain if N - n >= least_rows else 0.0
-        gain = gain if h >= least_h else 0.0
-        gain = gain if H - h >= least_h else 0.0
-        found[b] = gain if direction * (right - left) >= 0.0 else 0.0
+        gain = parent_loss - (g * left + (G - g) * right)
+        gain = gain if n >= min_samples else 0.0
+        gain = gain if N - n >= min_samples else 0.0
+        gain = gain if h >= min_hessian else 0.0
+        gain = gain if H - h >= min_hessian else 0.0
+        bin_gains[b] = gain if monotonic_cst * (right - left) >= 0.0 else 0.0
 
 
 @inlined
-def _count_larger(found: Array, size: int, threshold: float) -> int:
-    """Count the gains above a threshold, which takes much less time than finding the largest."""
+def _count_larger(bin_gains: Array, size: int, threshold: float) -> int:
+    """Count the gains above a threshold, which is much faster than finding the maximum."""
     n_larger = 0
     for b in range(size):
-        n_larger += found[b] > threshold
+        n_larger += bin_gains[b] > threshold
     return n_larger
 
 
 @inlined
-def _value(g: float, h: float, penalty: float, lower: float, upper: float) -> Any:
-    """Return the best value of a leaf."""
-    value = -g / (h + penalty) if h + penalty > 0.0 else 0.0
+def _compute_leaf_value(
+    sum_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
+) -> Any:
+    """Return the optimal leaf value, ``-sum_gradients / (sum_hessians + l2)``, within bounds."""
+    value = -sum_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
     value = value if value > lower else lower
     return value if value < upper else upper
 
@@ -197,57 +221,62 @@ def _value(g: float, h: float, penalty: float, lower: float, upper: float) -> An
 @inlined
 def _split_categories(
     gradients: NDArray[np.int32],
-    curvatures: NDArray[np.int32],
+    hessians: NDArray[np.int32],
     counts: NDArray[np.int32],
     node: Array,
     limits: Array,
     settings: Array,
-    least_gain: float,
-    rule: NDArray[np.uint8],
+    min_gain: float,
+    left_mask: NDArray[np.uint8],
     left: Array,
 ) -> Any:
-    """Find the best set of categories that go left, among those with the least or largest means."""
+    """Find the best subset of categories to send left, and return its gain.
+
+    Categories are sorted by their ratio of gradients to hessians, and the candidate subsets are
+    taken from both ends of that order. If no subset beats ``min_gain``, that value is returned and
+    the outputs are left unchanged.
+    """
     G, H, n = node
-    g_unit, h_unit, penalty, least_rows, least_h = settings
-    chosen = np.empty((2, _MOST_CATEGORIES), np.int64)
-    scores = np.empty((2, _MOST_CATEGORIES))
+    g_unit, h_unit, l2, min_samples, min_hessian = settings
+    chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
+    scores = np.empty((2, _MAX_LEFT_CATEGORIES))
     n_known = 0
     for b in range(len(counts)):
-        if counts[b] >= _LEAST_ROWS_OF_CATEGORY:
-            score = gradients[b] * g_unit / (curvatures[b] * h_unit + _SHRINKAGE)
-            _insert(score, b, min(n_known, _MOST_CATEGORIES), scores[0], chosen[0])
-            _insert(-score, b, min(n_known, _MOST_CATEGORIES), scores[1], chosen[1])
+        if counts[b] >= _MIN_CATEGORY_SAMPLES:
+            score = gradients[b] * g_unit / (hessians[b] * h_unit + _SHRINKAGE)
+            _insert(score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[0], chosen[0])
+            _insert(-score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[1], chosen[1])
             n_known += 1
-    before = G * _value(G, H, penalty, limits[0], limits[1])
-    least_step = 0.0
+    parent_loss = G * _compute_leaf_value(G, H, l2, limits[0], limits[1])
+    min_step = 0.0
     if len(counts) > _FEW_BINS:
-        penalty, least_step = penalty + _SHRINKAGE, _LEAST_ROWS_OF_GROUP
-    best = least_gain
+        l2, min_step = l2 + _SHRINKAGE, _MIN_SUBSET_SAMPLES
+    best = min_gain
     for side in range(2):
         g, h, m, tried = 0.0, 0.0, 0.0, 0.0
-        for k in range(min(_MOST_CATEGORIES, (n_known + 1) // 2)):
+        for k in range(min(_MAX_LEFT_CATEGORIES, (n_known + 1) // 2)):
             b = chosen[side, k]
-            g, h, m = g + gradients[b] * g_unit, h + curvatures[b] * h_unit, m + counts[b]
-            if m < least_rows or h < least_h or m - tried < least_step:
+            g, h, m = g + gradients[b] * g_unit, h + hessians[b] * h_unit, m + counts[b]
+            if m < min_samples or h < min_hessian or m - tried < min_step:
                 continue
-            if n - m < max(least_rows, least_step) or H - h < least_h:
+            if n - m < max(min_samples, min_step) or H - h < min_hessian:
                 break
             tried = m
-            on_left = _value(g, h, penalty, limits[0], limits[1])
-            on_right = _value(G - g, H - h, penalty, limits[0], limits[1])
-            gain = before - (g * on_left + (G - g) * on_right)
+            on_left = _compute_leaf_value(g, h, l2, limits[0], limits[1])
+            on_right = _compute_leaf_value(G - g, H - h, l2, limits[0], limits[1])
+            gain = parent_loss - (g * on_left + (G - g) * on_right)
             if gain > best:
                 best = gain
-                rule[:] = 0
+                left_mask[:] = 0
                 for j in range(k + 1):
-                    rule[chosen[side, j]] = 1
+                    left_mask[chosen[side, j]] = 1
                 left[0], left[1], left[2] = g, h, m
     return best
 
 
 @inlined
 def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int64]) -> None:
-    """Insert a category into the ``n`` with the least scores so far, which stay sorted."""
+    """Insert category ``b`` into the sorted list of the ``n`` lowest-scoring categories so far."""
     last = len(scores) - 1
     if n > last and score >= scores[last]:
         return

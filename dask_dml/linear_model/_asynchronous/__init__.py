@@ -1,1 +1,1 @@
-"""How linear models are trained: in rounds, or by workers that do not wait for each other."""
+"""Asynchronous training of linear models, with a parameter server or among peers."""

@@ -1,11 +1,13 @@
-"""Exact minimisation in which no block of rows waits for another.
+"""Asynchronous incremental quasi-Newton method, which converges to the exact optimum.
 
-Each block has a quadratic model of its loss: its last gradient, the point where that was taken, and
-a curvature. The minimum of all models and the penalty is the next point. When a block reports a new
-gradient, its model changes and the minimum moves. At the optimum nothing moves any more, so the
-result is that of a fit in step, however old some of the gradients were.
+Each block has a quadratic model of its loss, given by its latest gradient, the point where that was
+computed, and a Hessian estimate. The next point minimises the sum of all models plus the penalty.
+When a block reports a new gradient, its model changes and the minimiser moves. The optimum is a
+fixed point of this process, so the result matches a synchronous fit however stale some gradients
+were. A *sweep* ends once every block has reported at least once more.
 
-A journal keeps the order in which gradients arrived, which determines every bit of the result.
+A journal records the order in which the gradients arrived. Replaying it reproduces the result bit
+for bit.
 
 See Mokhtari, Eisen & Ribeiro 2018 (IQN); Soori et al. 2020 (DAve-QN).
 """
@@ -25,84 +27,92 @@ import numpy as np
 import scipy.linalg
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._asynchronous.membership import Answerer, OnBlock, Program, Registration
-from dask_dml._asynchronous.parameter_server import ServerHost, ServerLink, ServerState
+from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Responder
+from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import TARGET
 from dask_dml._engine.query import Block
-from dask_dml._utils.paths import written_beside
+from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Ask
 
-# One entry for each report: the block, and how many reports had arrived since the point of its
-# gradient was chosen. Shape (number of reports, 2).
+# One row per report: the block, and the gradient's staleness, which is the number of reports that
+# arrived after its point was chosen. Shape (n_reports, 2).
 Journal = NDArray[np.uint32]
 
-# The fit ends when all blocks together expect to lower the objective by this share of `tol`. The
-# certificate that follows bounds the gap by a few times what is left.
-_CLOSER = 0.01
-# The fit also ends after so many reports of each block. The rounds in step that follow go on.
-_MOST_REPORTS = 200
-# A block's loss is huge if it is this many times larger than the objective at the start.
-_HUGE = 100.0
-# Steps went too far if the expected decrease has grown by this factor, to more than this share of
-# the losses. It is an estimate, which near the optimum also grows if all goes well.
-_GROWTH = 100.0
-_MATTERS = 0.01
-_SHORTEST = 1e-4  # steps are taken back and shortened to this share of their length at most
-# Corrections of the inverse before it is computed anew, which removes their rounding errors.
-_CORRECTIONS = 200
-_RIDGE = 1e-10  # added to the diagonal of Hessians, as a share of the mean curvature
+# The fit stops when the predicted relative decrease falls to this fraction of `tol`. The margin is
+# needed because the certified gap is a few times the remaining decrease.
+_TOL_FACTOR = 0.01
+# The fit also stops after this many reports per block. Synchronous rounds then continue from there.
+_MAX_REPORTS = 200
+# A block's loss counts as diverged if it is this many times the initial objective.
+_DIVERGENCE_FACTOR = 100.0
+# The steps have overshot if the predicted decrease has grown by `_OVERSHOOT_GROWTH` and also
+# exceeds `_OVERSHOOT_FRACTION` of the loss. The second condition is needed because the prediction
+# is only an estimate, which can grow near the optimum even if all is well.
+_OVERSHOOT_GROWTH = 100.0
+_OVERSHOOT_FRACTION = 0.01
+_MIN_STEP_SIZE = 1e-4  # backtracking gives up below this step size
+# The inverse Hessian is recomputed after this many BFGS updates, to clear their rounding errors.
+_REINVERT_EVERY = 200
+_RIDGE = 1e-10  # added to the diagonal of Hessians, as a fraction of the mean diagonal entry
 
 
 @dataclass(frozen=True, eq=False)
 class AsynchronousFit:
-    """All that the members of an asynchronous fit know from the start."""
+    """The configuration of an asynchronous fit, which every worker receives at the start."""
 
     problem: Problem
-    point: Array  # where the fit starts, shape (d,)
-    value: float  # the objective there
-    gradients: Array  # gradients of the blocks' losses there, shape (n_blocks, d)
-    hessian: Array  # the objective's there, from a sample of each block's rows, shape (d, d)
-    sample_share: float  # share of the rows in these samples
-    tol: float  # relative gap to reach
-    staleness: int | None = None  # reports that a block may be ahead of the slowest; None: no limit
-    journal: Journal | None = None  # order of arrivals to follow
+    point: Array  # starting point, shape (d,)
+    value: float  # objective at `point`
+    gradients: Array  # gradient of each block's loss at `point`, shape (n_blocks, d)
+    # Hessian of the objective at `point`, from a subsample of each block, shape (d, d).
+    hessian: Array
+    sample_fraction: float  # fraction of the rows in these subsamples
+    tol: float  # target for the relative gap
+    # Number of reports by which a block may be ahead of the slowest block; None means no limit.
+    staleness: int | None = None
+    journal: Journal | None = None  # order of arrivals to replay, if any
 
-    def programs(self, registration: Registration) -> tuple[Answerer, Program[Message]]:
+    def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         journal = self.journal
         state = AsynchronousState(self) if journal is None else ReplayedState(self, journal)
         return ServerHost(registration, state).handle, self._train(registration)
 
     def _train(self, registration: Registration) -> Program[Message]:
-        """Report gradients of the member's blocks to the server until the fit is over."""
+        """Report the gradients of this worker's blocks to the server until the fit ends."""
         yield from registration.join()
-        link = ServerLink(registration)
+        link = ServerClient(registration)
         models: dict[int, BlockModel] = {}
-        # The objective at the start may be 0 by chance, so the number of rows counts too.
-        huge = _HUGE * (abs(self.value) + self.problem.multiplier * self.problem.survey.weight)
+        # The initial objective may happen to be 0, so the threshold also scales with the total
+        # weight.
+        max_loss = _DIVERGENCE_FACTOR * (
+            abs(self.value) + self.problem.multiplier * self.problem.summary.weight
+        )
         joined_as = registration.number
         answer = yield from link.call("next", {}, {})
         while answer.kind != "finished":
             values, point = answer.values, np.array(answer.arrays["point"])
             block = values["block"]
-            if joined_as != registration.number:  # others had the blocks in between
+            # After a rejoin, the cached models are out of date.
+            if joined_as != registration.number:
                 models, joined_as = {}, registration.number
             if block not in models or models[block].number != values["number"]:
                 models[block] = yield from self._new_model(block)
             if models[block].number != values["number"]:
-                # Another member had the block before, or the server has an older state.
+                # Another worker had this block before, or the server fell back to an older state,
+                # so fetch the block's model from the server.
                 known = yield from link.call("describe", {"block": block}, {})
                 if known.kind != "model":
                     answer = known
                     continue
                 models[block].restore(known.values["number"], **known.arrays)
-            found = yield OnBlock(block, BlockEvaluation(self.problem, Ask(point, 1)))
-            loss, gradient = found.value, found.gradient
-            if not (np.all(np.isfinite(gradient)) and loss <= huge):
+            evaluation = yield OnBlock(block, BlockEvaluation(self.problem, Ask(point, 1)))
+            loss, gradient = evaluation.value, evaluation.gradient
+            if not (np.all(np.isfinite(gradient)) and loss <= max_loss):
                 loss, gradient = np.inf, np.empty(0)
             arrays = models[block].update(point, gradient)
             report = {**values, "number": models[block].number, "loss": loss}
@@ -111,11 +121,11 @@ class AsynchronousFit:
         return answer
 
     def _new_model(self, block: int) -> Program[BlockModel]:
-        """Model a block by its derivatives at the start, from the sample that `hessian` is from."""
-        ask = Ask(self.point, 2, self.sample_share)
-        found = yield OnBlock(block, BlockEvaluation(self.problem, ask))
+        """Build a block's initial quadratic model, on the same subsample as `hessian`."""
+        ask = Ask(self.point, 2, self.sample_fraction)
+        evaluation = yield OnBlock(block, BlockEvaluation(self.problem, ask))
         n_blocks, d = self.gradients.shape
-        hessian = found.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)
+        hessian = evaluation.hessian + choose_ridge(self.hessian) / n_blocks * np.eye(d)
         return BlockModel(hessian, self.point, self.gradients[block])
 
 
@@ -128,30 +138,31 @@ class AsynchronousState(ServerState):
         self._fit = fit
         hessian = fit.hessian + choose_ridge(fit.hessian) * np.eye(d)
         self._model = ObjectiveModel(hessian, fit.problem.convexity * fit.point, -fit.gradients)
-        # A report's block, and the number of reports since its point was chosen.
+        # Each row holds a report's block and its staleness; see `Journal`.
         self._journal = np.empty((0, 2), np.uint32)
-        # The last points that a report may still be about. Each report leads to a new one.
+        # Recent points that pending reports may still refer to. Each report adds a new point.
         self._points = (fit.point + self._model.minimum())[np.newaxis]
         self._arrived = np.zeros(n_blocks, int)  # version after each block's last report
-        # Each block's last gradient, where it was taken, and the corrections of its Hessian.
+        # Each block's latest loss and gradient, the point where they were computed, and the BFGS
+        # updates of its Hessian.
         self._losses = np.zeros(n_blocks)
         self._gradients = fit.gradients.copy()
         self._places = np.tile(fit.point, (n_blocks, 1))
         self._corrections = np.empty((n_blocks, 0, 2, d))
-        # The point from which steps start, and the reports of each block when they did.
+        # The point that steps start from, and each block's report count at the start of this sweep.
         self._start = fit.point
         self._start_numbers = self._numbers.copy()
-        self._step = 1.0  # length of the steps, where 1 is a full one
-        self._least = self._expected_decrease(self._points[-1])  # of all sweeps
-        self._is_back = False  # whether blocks report from the start again
-        self._n_back = 0  # how often they did
+        self._step = 1.0  # step size, where 1 is a full Newton step
+        self._least = self._expected_decrease(self._points[-1])  # smallest over all sweeps
+        self._is_back = False  # whether the fit has backtracked, so blocks re-evaluate at `_start`
+        self._n_back = 0  # number of times that it has backtracked
         self._has_converged = False
-        # Objective after each sweep, whose losses come from different points.
+        # Approximate objective after each sweep; the blocks' losses are taken at different points.
         self._objectives = np.empty(0)
 
     @property
     def _version(self) -> int:
-        """Version of the present point: the number of reports before it."""
+        """Version of the current point, which is the number of reports applied so far."""
         return len(self._journal)
 
     def _parts(self) -> tuple[object, ...]:
@@ -163,7 +174,7 @@ class AsynchronousState(ServerState):
         if not (is_next and 0 <= age < len(self._points)):
             return False
         if values["checksum"] != crc32(self._points[-1 - age].data):
-            return False  # another host chose this point, which has lost some reports since
+            return False  # a previous host chose this point, and some of its reports were lost
         self._apply(message)
         return True
 
@@ -193,7 +204,7 @@ class AsynchronousState(ServerState):
             )
 
     def _next_point(self) -> Array:
-        """Choose the next point, after a look back at the end of each sweep over all blocks."""
+        """Choose the next point, first reviewing the progress if a sweep has just ended."""
         minimum = self._fit.point + self._model.minimum()
         if np.all(self._numbers > self._start_numbers):
             self._end_sweep(minimum)
@@ -204,45 +215,46 @@ class AsynchronousState(ServerState):
         return minimum
 
     def _end_sweep(self, minimum: Array) -> None:
-        """Adapt the length of steps, and find out whether the fit has converged."""
+        """Adapt the step size, and check for convergence."""
         expected = self._expected_decrease(minimum)
         loss = float(self._losses.sum())
         penalty = 0.5 * float(self._fit.problem.convexity @ self._start**2)
         self._objectives = np.append(self._objectives, loss + penalty)
         self._start_numbers = self._numbers.copy()
         was_back = self._is_back
-        has_grown = expected > max(_GROWTH * self._least, _MATTERS * abs(loss))
+        has_grown = expected > max(_OVERSHOOT_GROWTH * self._least, _OVERSHOOT_FRACTION * abs(loss))
         self._is_back = not np.isfinite(loss) or (has_grown and not was_back)
         if self._is_back:
             self._n_back += 1
             self._step *= 0.25
-            if self._step < _SHORTEST:
-                # This does not help. Rounds in step from the first point say what is wrong.
+            if self._step < _MIN_STEP_SIZE:
+                # Backtracking does not help. Give up, and let synchronous rounds from the starting
+                # point diagnose the problem.
                 self._start, self._has_converged = self._fit.point, True
             return
         if not was_back:
             self._start = self._points[-1]
             self._step = min(2.0 * self._step, 1.0)
-        # The next sweep should lower the objective by less, at the same rate as this one.
-        left = expected**2 / self._least if expected < self._least else expected
+        # Predict the next sweep's decrease by assuming the same rate of convergence as in this one.
+        remaining = expected**2 / self._least if expected < self._least else expected
         self._least = expected if was_back else min(expected, self._least)
-        self._has_converged = left <= _CLOSER * self._fit.tol * abs(loss)
+        self._has_converged = remaining <= _TOL_FACTOR * self._fit.tol * abs(loss)
 
     def _expected_decrease(self, minimum: Array) -> float:
-        """Return by how much the model expects to fall from where the steps start."""
+        """Return the decrease that the quadratic model predicts from `_start` to `minimum`."""
         moved = minimum - self._start
         return 0.5 * float(moved @ self._model.hessian @ moved)
 
     def _first_needed(self) -> int:
-        """Return the first version whose point may still be asked for."""
+        """Return the oldest version whose point may still be needed."""
         return int(self._arrived.min())
 
     def _is_over(self) -> bool:
-        """Whether a sweep would have changed next to nothing, or there were too many."""
-        return self._has_converged or int(self._numbers.min()) >= _MOST_REPORTS
+        """Whether the fit has converged or reached the limit on reports."""
+        return self._has_converged or int(self._numbers.min()) >= _MAX_REPORTS
 
     def _next_version(self, block: int) -> int:
-        """Return the version of the point for the next report of a block."""
+        """Return the version of the point at which a block should evaluate next."""
         return self._version
 
     def _next_task(self, member: int) -> Message:
@@ -254,7 +266,7 @@ class AsynchronousState(ServerState):
     def answer(self, message: Message) -> Message:
         if message.kind != "describe":
             return super().answer(message)
-        # This member takes the block over from another one.
+        # The sender is taking over the block from another worker, and needs its model.
         block = message.values["block"]
         number = int(self._numbers[block])
         arrays = {
@@ -266,13 +278,13 @@ class AsynchronousState(ServerState):
 
 
 class ReplayedState(AsynchronousState):
-    """State of a fit that follows a journal: reports wait until it is their turn."""
+    """Server state that replays a journal: reports are buffered until it is their turn."""
 
     def __init__(self, fit: AsynchronousFit, journal: Journal) -> None:
         super().__init__(fit)
         self._blocks = journal[:, 0].astype(int)
         self._versions = np.arange(len(journal)) - journal[:, 1]
-        # Reports by their turn. Members make them again for a host that has not received them.
+        # Buffered reports, indexed by turn. If a new host lacks some, the workers recompute them.
         self._early: list[Message | None] = [None] * len(journal)
 
     def _apply(self, message: Message) -> None:
@@ -296,7 +308,7 @@ class ReplayedState(AsynchronousState):
         return int(self._versions[self._next_turn([block])])
 
     def _next_turn(self, blocks: ArrayLike) -> int:
-        """Return the next turn of some blocks without a report; -1 if there is none."""
+        """Return the next turn of any of these blocks that has no report yet, or -1 if none."""
         turns = self._version + np.flatnonzero(np.isin(self._blocks[self._version :], blocks))
         return next((turn for turn in turns.tolist() if self._early[turn] is None), -1)
 
@@ -318,31 +330,31 @@ class BlockEvaluation:
 
 
 def choose_ridge(hessian: Array) -> float:
-    """Choose what to add to the diagonal of a Hessian, since equal columns make it singular."""
+    """Return a small value to add to a Hessian's diagonal, in case features are duplicated."""
     return _RIDGE * float(np.trace(hessian)) / len(hessian)
 
 
 class BlockModel:
-    """Quadratic model of the loss of one block, which its member keeps.
+    """Quadratic model of one block's loss, kept by the worker that holds the block.
 
-    ``hessian`` is an estimate where the fit starts, and is changed in place.
+    ``hessian`` is an estimate at the starting point of the fit, and is updated in place.
     """
 
     def __init__(self, hessian: Array, start: Array, gradient: Array) -> None:
-        self.number = 0  # reports so far
+        self.number = 0  # number of reports so far
         self._hessian, self._start = hessian, start
         self._point, self._gradient = start, gradient
 
     def restore(self, number: int, point: Array, gradient: Array, corrections: Array) -> None:
-        """Continue the model of a member that is gone."""
+        """Rebuild the model of a lost worker from the server's record of it."""
         self.number, self._point, self._gradient = number, point, gradient
         for added, removed in corrections:
             self._correct(added, removed)
 
     def update(self, point: Array, gradient: Array) -> dict[str, Array]:
-        """Take the gradient at a new point, which is empty if the loss is huge there.
+        """Update the model with the gradient at a new point, and return the arrays to report.
 
-        Returns the arrays of the report.
+        `gradient` is empty if the loss has diverged at that point.
         """
         self.number += 1
         if not len(gradient):
@@ -352,7 +364,7 @@ class BlockModel:
         expected = self._hessian @ moved
         curvature, expected_curvature = float(moved @ change), float(moved @ expected)
         size = float(np.linalg.norm(moved) * np.linalg.norm(change))
-        # A loss without curvature along the step, or a step of length zero, corrects nothing.
+        # Skip the BFGS update if the step has zero length or the loss has no curvature along it.
         if curvature > 1e-12 * size and expected_curvature > 0.0:
             arrays["added"] = change / curvature**0.5
             arrays["removed"] = expected / expected_curvature**0.5
@@ -365,16 +377,16 @@ class BlockModel:
 
 
 class ObjectiveModel:
-    """Sum of the penalty and the models of all blocks, which the server keeps.
+    """Sum of the penalty and the quadratic models of all blocks, kept by the server.
 
-    Its coordinates are the distances from the start of the fit. A block corrects its Hessian along
-    two directions (BFGS) and sends these with its gradient. So this Hessian is corrected by a few
-    vectors, and no matrix ever travels.
+    Its coordinates are offsets from the starting point of the fit. Each block applies a rank-two
+    BFGS update to its own Hessian and sends the two vectors with its gradient. The server applies
+    the same update to the total Hessian, so no matrix is ever sent.
 
-    - ``hessian``, shape (d, d): sum of the Hessians; changed in place.
-    - ``penalty``, shape (d,): gradient of the penalty at the start.
-    - ``linear``, shape (n_blocks, d): linear terms of the blocks' models: their gradients are
-      ``hessian @ x - linear``.
+    - ``hessian``, shape (d, d): sum of the Hessians; updated in place.
+    - ``penalty``, shape (d,): gradient of the penalty at the starting point.
+    - ``linear``, shape (n_blocks, d): linear terms of the blocks' models, defined so that a model's
+      gradient is ``hessian @ x - linear``.
     """
 
     def __init__(self, hessian: Array, penalty: Array, linear: Array) -> None:
@@ -385,46 +397,46 @@ class ObjectiveModel:
         self._invert()
 
     def add(self, block: int, arrays: Mapping[str, NDArray[Any]]) -> None:
-        """Replace a block's model."""
+        """Replace a block's model with the one that its report describes."""
         self._total = self._total + (arrays["linear"] - self.linear[block])
         self.linear[block] = arrays["linear"]
         if "added" in arrays:
             self._correct(arrays["added"], 1.0)
             self._correct(arrays["removed"], -1.0)
             self._n_corrections += 1
-        if self._n_corrections == _CORRECTIONS:
+        if self._n_corrections == _REINVERT_EVERY:
             self._invert()
 
     def _correct(self, vector: Array, sign: float) -> None:
-        """Add ``sign * vector vector^T``, and correct the inverse (Sherman & Morrison)."""
+        """Add ``sign * vector vector^T`` to the Hessian; update the inverse by Sherman-Morrison."""
         self.hessian += sign * np.outer(vector, vector)
         solved = self._inverse @ vector
         self._inverse -= np.outer(solved, solved) * (sign / (1.0 + sign * float(vector @ solved)))
 
     def _invert(self) -> None:
-        """Compute inverse and total anew, which removes rounding errors of the corrections."""
+        """Recompute the inverse and the total from scratch, to clear rounding errors."""
         factor, one = scipy.linalg.cho_factor(self.hessian, lower=True), np.eye(len(self.hessian))
-        # In the order in which a replica gets it: products of the other order have other bits.
+        # Use C order, as a replica's copy does: products in Fortran order would round differently.
         self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, one))
         self._total = self.linear.sum(axis=0) - self._penalty
         self._n_corrections = 0
 
     def minimum(self) -> Array:
-        """Return the point where the model is least."""
+        """Return the minimiser of the model."""
         point = self._inverse @ self._total
-        # One step of refinement makes up for the rounding of the corrected inverse.
+        # One step of iterative refinement compensates for rounding errors in the updated inverse.
         return np.asarray(point + self._inverse @ (self._total - self.hessian @ point))
 
 
 # -- the journal ----------------------------------------------------------------------------------
 
-# The file begins with this line. The entries follow, after one that describes the blocks of rows,
-# and then a checksum of them all. Its numbers are little-endian, of 32 bits.
-_TITLE = b"journal of dask_dml\n"
+# A journal file consists of this header line, an entry that identifies the row chunks, the
+# journal's entries, and a checksum of all entries. All numbers are 32-bit little-endian.
+_HEADER = b"journal of dask_dml\n"
 
 
 def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) -> Journal | None:
-    """Read the order of arrivals of an earlier fit, or find out if a new file can be written."""
+    """Read the journal of an earlier fit; if there is none, check that one can be written."""
     if path is None:
         return None
     file, argument = Path(path), f"Runtime(journal={str(path)!r})"
@@ -435,21 +447,21 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
         if not file.is_file():
             raise IncompatibleError(f"{argument} is not a file: give the path of a file")
         with file.open("rb") as opened:
-            is_journal = opened.read(len(_TITLE)) == _TITLE
+            is_journal = opened.read(len(_HEADER)) == _HEADER
             content = opened.read() if is_journal else b""
     except OSError as error:
         raise IncompatibleError(
-            f"{argument} cannot be used: {error}. Give a file in a folder that exists, and where "
-            "you may write"
+            f"{argument} cannot be used: {error}. Give a path in an existing folder that is "
+            "writable"
         ) from error
     entries, checksum = content[:-4], content[-4:]
     if not is_journal:
-        problem = "is a file that is no journal, and is not overwritten: give another path"
+        problem = "is not a journal file, and will not be overwritten: give another path"
     elif len(entries) % 8 or checksum != crc32(entries).to_bytes(4, "little"):
-        problem = "is a damaged journal: restore a copy, or remove it to begin a new one"
+        problem = "is a damaged journal: restore a copy, or remove it to start a new one"
     elif entries[:8] != _signature(row_chunks).astype("<u4").tobytes():
         problem = (
-            "belongs to a fit with other blocks of rows: remove the file to begin a new journal, "
+            "belongs to a fit with different row chunks: remove the file to start a new journal, "
             "or fit the data that it was written for"
         )
     else:
@@ -458,11 +470,11 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
 
 
 def write_journal(path: str | PathLike[str], row_chunks: Sequence[int], journal: Journal) -> None:
-    """Write the order of arrivals of a fit, whose model is not lost if this fails."""
+    """Write the journal of a fit. A failure only warns, so that the fitted model is not lost."""
     content = np.vstack([_signature(row_chunks), journal]).astype("<u4").tobytes()
     try:
-        with written_beside(Path(path)) as draft:
-            draft.write_bytes(_TITLE + content + crc32(content).to_bytes(4, "little"))
+        with atomic_path(Path(path)) as staged:
+            staged.write_bytes(_HEADER + content + crc32(content).to_bytes(4, "little"))
     except OSError as error:
         warnings.warn(
             f"Runtime(journal={str(path)!r}) could not be written ({error}). The model is complete "
@@ -473,6 +485,6 @@ def write_journal(path: str | PathLike[str], row_chunks: Sequence[int], journal:
 
 
 def _signature(row_chunks: Sequence[int]) -> Journal:
-    """Return an entry that tells the blocks of one fit from those of another."""
+    """Return a journal entry that identifies the row chunks, to detect a mismatched journal."""
     digest = crc32(np.array(row_chunks, np.int64).tobytes())
     return np.array([len(row_chunks), digest], np.uint32)

@@ -1,6 +1,7 @@
-"""Compiled losses, and the sums of their derivatives; `_matrix.kernels` has the rules.
+"""Numba kernels for linear models, which follow the conventions of `_matrix.kernels`.
 
-- `losses`: a function for each loss; its docstring says how to add one;
-- `sums`: loss, gradient and Gram matrix of dense rows, or of some of their columns;
-- `steps`: the steps of stochastic gradient descent.
+- `sums`: loss, gradient and Gram matrix of dense rows, or of a block of their columns;
+- `steps`: the inner loop of stochastic gradient descent.
+
+The compiled losses are in `_loss.kernels`, whose docstring explains how to add one.
 """

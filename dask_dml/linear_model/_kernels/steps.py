@@ -1,12 +1,11 @@
-"""Steps of stochastic gradient descent over the rows of a block.
+"""The inner loop of stochastic gradient descent over the rows of a block.
 
-Coefficients are ``scale * theta``, so that the L2 penalty costs one product a step. Steps on sparse
-rows only touch the columns of their stored values. The L1 penalty of the other columns is applied
-when a row touches them, and the sum of their coefficients over the steps follows from the changes.
+The coefficients are stored as ``scale * theta``, so the L2 penalty costs one multiplication per
+step. A step on sparse rows touches only the columns with stored values. The other columns are
+updated lazily: their L1 penalty is applied when a row next touches them, and their sum over all
+steps (for averaged SGD) is reconstructed from the changes.
 
-References
-----------
-Tsuruoka, Tsujii & Ananiadou 2009 (cumulative L1 penalty).
+See Tsuruoka, Tsujii & Ananiadou 2009 for the cumulative L1 penalty.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ import numpy as np
 from numba import types
 
 from dask_dml._loss.kernels import _exp, _log, _twice_artanh
-from dask_dml._matrix.kernels.jit import changed, compiled, inlined, read_only
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
     load,
     prefetch,
-    spread,
+    splat,
     store,
     total,
 )
@@ -42,45 +41,45 @@ from dask_dml.linear_model._objective.step_rule import (
     StepRule,
 )
 
-# Slopes are clipped at this value, as in scikit-learn.
-_MOST_SLOPE = 1e12
-# Below this scale, coefficients are multiplied out, as in scikit-learn: `theta` would overflow.
-_LEAST_SCALE = 1e-9
-# Rows come in random order, so they are prefetched, one cache line after the other.
+# Derivatives of the loss are clipped to this magnitude, as in scikit-learn.
+_MAX_DERIVATIVE = 1e12
+# A scale below this is multiplied into `theta`, as in scikit-learn, before `theta` can overflow.
+_MIN_SCALE = 1e-9
+# Rows are visited in random order, so every cache line of a row is prefetched this many rows ahead.
 _ROWS_AHEAD = 8
 
 
 @functools.cache
 def stepper(value: Any, index: Any) -> Callable[..., None]:
-    """Compile `_run_steps` for these types of values and column numbers."""
+    """Compile `_run_steps` for the given types of values and column indices."""
     kinds = {int: types.int64, float: types.float64, bool: types.boolean}
     rule = types.NamedTuple([kinds[kind] for kind in get_type_hints(StepRule).values()], StepRule)
     rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1), read_only(1)
     clock = types.float64, types.float64
-    arguments = rule, *rows, changed(1, types.int64), changed(2), *clock, changed(3), changed(1)
+    arguments = rule, *rows, writable(1, types.int64), writable(2), *clock, writable(3), writable(1)
     run: Callable[..., None] = compiled(_run_steps, types.void(*arguments))
     return run
 
 
 @inlined
 def _loss(kind: int, score: float, y: float, width: float) -> Any:
-    """Return a row's loss and its derivative; y is -1 or 1 for the first three kinds."""
+    """Return a row's loss and its derivative. For the classification losses, y is -1 or 1."""
     if kind == LOG:
         margin = y * score
         tail = _exp(-abs(margin))
-        # One division serves for two; see `losses`.
+        # A single division yields both reciprocals, as in `_loss.kernels`.
         one, two = 1.0 + tail, 2.0 + tail
         inverse = 1.0 / (one * two)
         loss, near = _twice_artanh(tail * (one * inverse)), two * inverse
         return (loss, -y * (tail * near)) if margin >= 0.0 else (loss - margin, -y * near)
     if kind == HINGE:
-        short = width - y * score
-        return (short, -y) if short >= 0.0 else (0.0, 0.0)
+        shortfall = width - y * score
+        return (shortfall, -y) if shortfall >= 0.0 else (0.0, 0.0)
     if kind == SQUARED_HINGE:
-        short = max(1.0 - y * score, 0.0)
-        if short > width:
-            return width * (2.0 * short - width), -2.0 * y * width
-        return short * short, -2.0 * y * short
+        shortfall = max(1.0 - y * score, 0.0)
+        if shortfall > width:
+            return width * (2.0 * shortfall - width), -2.0 * y * width
+        return shortfall * shortfall, -2.0 * y * shortfall
     residual = score - y
     size, side = abs(residual), 1.0 if residual > 0.0 else -1.0
     if kind == HUBER:
@@ -95,20 +94,20 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
 
 @inlined
 def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -> Any:
-    """Return the product of a row and the coefficients of one output."""
+    """Return the dot product of a row and the coefficients of one output."""
     sum_, at = 0.0, first
     if len(indices):
         for at in range(first, last):
             sum_ += np.float64(data[at]) * theta[k, indices[at]]
         return sum_
-    offset, lanes = k * theta.shape[1] - first, spread(0.0)
+    offset, partial_sums = k * theta.shape[1] - first, splat(0.0)
     while at + LANES <= last:
-        lanes += load(data, at) * load(theta, offset + at)
+        partial_sums += load(data, at) * load(theta, offset + at)
         at += LANES
     while at < last:
         sum_ += np.float64(data[at]) * theta[k, at - first]
         at += 1
-    return total(lanes) + sum_
+    return total(partial_sums) + sum_
 
 
 @inlined
@@ -121,7 +120,7 @@ def _add(
         for at in range(first, last):
             theta[k, indices[at]] += factor * np.float64(data[at])
         return
-    offset, factors = k * theta.shape[1] - first, spread(factor)
+    offset, factors = k * theta.shape[1] - first, splat(factor)
     while at + LANES <= last:
         store(theta, offset + at, load(theta, offset + at) + factors * load(data, at))
         at += LANES
@@ -132,30 +131,30 @@ def _add(
 
 @inlined
 def _penalise(
-    theta: Array, paid: Array, missed: Array, j: int, scale: float, scale_sum: float
+    theta: Array, l1_applied: Array, missed: Array, j: int, scale: float, scale_sum: float
 ) -> Any:
-    """Apply to a column the L1 penalty of the steps since the last row that touched it."""
-    due = paid[0, -1]
+    """Apply the L1 penalty that column j has accumulated since a row last touched it."""
+    due = l1_applied[0, -1]
     for k in range(len(theta)):
         old = theta[k, j]
         if old > 0.0:
-            theta[k, j] = max(old - (due + paid[k, j]) / scale, 0.0)
+            theta[k, j] = max(old - (due + l1_applied[k, j]) / scale, 0.0)
         elif old < 0.0:
-            theta[k, j] = min(old + (due - paid[k, j]) / scale, 0.0)
+            theta[k, j] = min(old + (due - l1_applied[k, j]) / scale, 0.0)
         change = theta[k, j] - old
-        paid[k, j] += scale * change
+        l1_applied[k, j] += scale * change
         if len(missed):
             missed[k, j] += scale_sum * change
 
 
 @inlined
-def _settle(
-    theta: Array, theta_sum: Array, paid: Array, missed: Array, scale: float, scale_sum: float
+def _flush_lazy_updates(
+    theta: Array, theta_sum: Array, l1_applied: Array, missed: Array, scale: float, scale_sum: float
 ) -> Any:
-    """Apply outstanding L1 penalties and the scale to all columns, and add up `theta_sum`."""
+    """Flush the lazy updates: apply pending L1 penalties and the scale, and update `theta_sum`."""
     for j in range(theta.shape[1] - 1):
-        if len(paid):
-            _penalise(theta, paid, missed, j, scale, scale_sum)
+        if len(l1_applied):
+            _penalise(theta, l1_applied, missed, j, scale, scale_sum)
         for k in range(len(theta)):
             if len(missed):
                 theta_sum[k, j] += scale_sum * theta[k, j] - missed[k, j]
@@ -177,17 +176,18 @@ def _run_steps(
     state: Array,
     losses: Array,
 ) -> None:
-    """Take a step for each batch of the rows in `order`, and change `state` in place.
+    """Take one step per mini-batch of the rows in `order`, updating `state` in place.
 
-    `clock` is the number of the first step, which sets its size, and grows by `pace` with each.
-    `target` is in the order of the steps. Dense rows have neither `indices` nor `indptr`. See
-    `StepRequest` for the other arguments.
+    `clock` is the index of the first step. It determines the step size, and advances by `pace` per
+    step. `target` is already permuted into the order of the steps. For dense rows, `indices` and
+    `indptr` are empty. See `StepRequest` for the other arguments.
     """
     theta, n_outputs, n_columns = state[0], state.shape[1], state.shape[2] - 1
-    n_averages, n_paid = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
+    n_averages, n_l1_tables = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
     theta_sum, velocity = state[n_averages], state[len(state) - 1]
-    paid = state[n_averages + n_paid][: n_outputs * n_paid]
-    # The sum of coefficients over steps is ``scale_sum * theta - missed``.
+    l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
+    # For averaged SGD, the sum of the coefficients over all steps is
+    # ``scale_sum * theta - missed``.
     scale, scale_sum, eta = 1.0, 0.0, rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
@@ -199,8 +199,8 @@ def _run_steps(
         elif rule.schedule == INVERSE:
             eta = rule.eta * _exp(-rule.power * _log(clock))
         if rule.schedule < PASSIVE:
-            # Blocks that take their steps at the same time need longer ones to get as far as one
-            # block after the other. The mean over the blocks takes out the additional noise.
+            # Blocks that run in parallel need larger steps to make as much progress as they would
+            # one after another. Averaging over the blocks cancels the extra noise.
             eta = max(eta, min(pace * eta, pace / (rule.curvature * clock), rule.safe_eta))
         for at in range(start, stop):
             i = order[at]
@@ -208,12 +208,12 @@ def _run_steps(
             last = first + n_columns if is_dense else np.int64(indptr[i + 1])
             if is_dense and at + _ROWS_AHEAD < len(order):
                 ahead = order[at + _ROWS_AHEAD] * n_columns
-                for place in range(ahead, ahead + n_columns + line - 1, line):
-                    prefetch(data, place)
-            if len(paid):
-                for place in range(first, last):
-                    j = place - first if is_dense else np.int64(indices[place])
-                    _penalise(theta, paid, missed, j, scale, scale_sum)
+                for entry in range(ahead, ahead + n_columns + line - 1, line):
+                    prefetch(data, entry)
+            if len(l1_applied):
+                for entry in range(first, last):
+                    j = entry - first if is_dense else np.int64(indices[entry])
+                    _penalise(theta, l1_applied, missed, j, scale, scale_sum)
             for k in range(n_outputs):
                 score = scale * _dot(data, indices, first, last, theta, k) + theta[k, n_columns]
                 y, factor = target[at], 1.0
@@ -222,12 +222,13 @@ def _run_steps(
                     y = 1.0 if is_inside else -1.0
                     factor = class_weight[k, int(is_inside)]
                 loss, slope = _loss(rule.loss, score, y, rule.width)
-                losses[k] += loss + 0.0 * score  # NaN if the score is, which some losses hide
-                move = -eta * min(max(slope, -_MOST_SLOPE), _MOST_SLOPE)
+                # Propagate a NaN score, which some losses would hide.
+                losses[k] += loss + 0.0 * score
+                move = -eta * min(max(slope, -_MAX_DERIVATIVE), _MAX_DERIVATIVE)
                 if rule.schedule >= PASSIVE:
                     norm = 0.0
-                    for place in range(first, last):
-                        norm += np.float64(data[place]) ** 2
+                    for entry in range(first, last):
+                        norm += np.float64(data[entry]) ** 2
                     size = loss / (norm + 0.5 / eta)
                     if rule.schedule == PASSIVE:
                         size = min(eta, loss / norm) if norm > 0.0 else 0.0
@@ -235,8 +236,8 @@ def _run_steps(
                 factor *= weight[i] if len(weight) else 1.0
                 moves[at - start, k] = move * factor / (stop - start)
         scale *= max(0.0, 1.0 - rule.strength * eta)
-        if scale < _LEAST_SCALE:
-            _settle(theta, theta_sum, paid, missed, scale, scale_sum)
+        if scale < _MIN_SCALE:
+            _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)
             scale, scale_sum = 1.0, 0.0
         if rule.momentum > 0.0:
             velocity *= rule.momentum
@@ -266,11 +267,11 @@ def _run_steps(
                 theta[k, n_columns] += velocity[k, n_columns]
         if not rule.has_intercept:
             theta[:, n_columns] = 0.0
-        if len(paid):
-            paid[:, n_columns] += rule.absolute * eta
-        share = min(pace, clock + pace - rule.average_from)
-        if len(missed) and share > 0.0:
-            scale_sum += share * scale
-            theta_sum[:, n_columns] += share * theta[:, n_columns]
+        if len(l1_applied):
+            l1_applied[:, n_columns] += rule.absolute * eta
+        n_averaged = min(pace, clock + pace - rule.average_from)
+        if len(missed) and n_averaged > 0.0:
+            scale_sum += n_averaged * scale
+            theta_sum[:, n_columns] += n_averaged * theta[:, n_columns]
         clock += pace
-    _settle(theta, theta_sum, paid, missed, scale, scale_sum)
+    _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)

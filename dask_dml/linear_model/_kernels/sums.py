@@ -1,20 +1,21 @@
-"""Loss, gradient and Gram matrix of dense rows; scores and gradients of some of their columns.
+"""Loss, gradient and Gram matrix of dense rows; scores and gradients of a block of columns.
 
-Rows are copied in sub-blocks that stay in cache, as float64, centred, with a column of ones for the
-intercept and perhaps one for the width of the loss. A copy consists of *panels*: eight columns of
-all rows, then the next eight. Wide rows are not copied if only a gradient is wanted, and neither
-are blocks of columns, whose scores and gradients take a pass each.
+Rows are copied into cache-sized sub-blocks, converted to float64 and centred. The copy gains a
+column of ones for the intercept, and another column if the width of the loss is estimated. It is
+laid out in *panels*: the first eight columns of all rows, then the next eight, and so on. Wide rows
+are not copied if only a gradient is needed. Column blocks are not copied either; their scores and
+their gradients take one pass each.
 
-Every sum has a fixed order:
+To keep results deterministic, every sum has a fixed order:
 
-- the score of a row is the sum of eight sums, each over every eighth column;
-- within a sub-block, the loss is the sum of eight sums, each over every eighth row;
-- within a sub-block, the gradient is the sum of four sums, each over every fourth row. Gradients
-  without a copy or of eight outputs together, and Gram matrices, are summed in row order;
+- the score of a row adds eight partial sums, each over every eighth column;
+- within a sub-block, the loss adds eight partial sums, each over every eighth row;
+- within a sub-block, the gradient adds four partial sums, each over every fourth row. Gradients of
+  uncopied rows, gradients of eight outputs at once, and Gram matrices are summed in row order;
 - sub-blocks are added in order.
 
-If the Gram matrix uses only a share of the rows, these are neighbours in each sub-block, because
-they are in cache already.
+A subsampled Gram matrix uses a contiguous run of rows from each sub-block, because these rows are
+already in cache.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ from numpy.typing import NDArray
 
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
 from dask_dml._loss.losses import join_outputs, output_pairs
-from dask_dml._matrix.kernels.jit import changed, compiled, inlined, read_only
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.moments import dense_pieces
 from dask_dml._matrix.kernels.products import add_tile
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
-    first_of,
+    blend,
     load,
     prefetch,
-    spread,
+    splat,
     store,
     total,
     totals,
@@ -47,12 +48,12 @@ from dask_dml._matrix.kernels.simd import (
 from dask_dml._utils.typing import Array
 
 _SCRATCH_BYTES = 128 * 1024
-_MOST_ROWS = 256
-_LEAST_ROWS = 16
-# Rows with more terms than this are not copied to panels; their sub-blocks may be larger.
+_MAX_ROWS = 256
+_MIN_ROWS = 16
+# Rows with more terms than this are not copied into panels, so their sub-blocks can be larger.
 _WIDE_TERMS = 128
 _WIDE_BYTES = 512 * 1024
-# Rows are prefetched from memory this far ahead, in cache lines: reading is as slow as computing.
+# Prefetch this many rows ahead, because reading from memory takes as long as the arithmetic.
 _ROWS_AHEAD = 64
 
 
@@ -60,37 +61,37 @@ def sum_rows(
     loss: CompiledLoss,
     theta: Array,
     center: Array,
-    gram_share: float,
+    gram_fraction: float,
     X: NDArray[np.generic],
     target: NDArray[np.generic],
     weight: Array | None,
 ) -> tuple[float, Array, Array | None]:
-    """Compute loss, gradient and Gram matrix of dense rows; see `Request`.
+    """Compute the loss, gradient and Gram matrix of dense rows; see `Request`.
 
-    The Gram matrix uses about `gram_share` of the rows, and is scaled up to all. It is None if the
-    share is 0.
+    The Gram matrix is computed on about `gram_fraction` of the rows and scaled up to all rows. It
+    is None if that fraction is 0.
     """
     n_outputs, n_terms = theta.shape
     theta, center = _pad(theta), _pad(center)
     padded = theta.shape[1]
     pairs = np.array(output_pairs(n_outputs, loss.is_coupled), np.int64)
-    grams = np.zeros((len(pairs) if gram_share else 0, padded, padded))
+    grams = np.zeros((len(pairs) if gram_fraction else 0, padded, padded))
     loss_sum, gradient = np.zeros(1), np.zeros_like(theta)
-    # Copying wide rows does not pay if they are used only for one score and one gradient.
-    is_wide = not gram_share and n_outputs == 1 and not loss.has_width and padded > _WIDE_TERMS
+    # Copying wide rows does not pay off if they are read only for one score and one gradient.
+    is_wide = not gram_fraction and n_outputs == 1 and not loss.has_width and padded > _WIDE_TERMS
     fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // (8 * (padded + 3 * n_outputs))
-    most_rows = min(max(fitting // LANES * LANES, _LEAST_ROWS), _MOST_ROWS)
-    gram_rows = math.ceil(gram_share * most_rows)
+    max_rows = min(max(fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
+    gram_rows = math.ceil(gram_fraction * max_rows)
     values = np.require(target, np.int32 if target.dtype == np.int32 else np.float64, ["C", "A"])
     function = loss.evaluate, loss.parameters, loss.has_width
-    for rows, piece in dense_pieces(X, most_rows):
+    for rows, piece in dense_pieces(X, max_rows):
         given = piece, values[rows], np.empty(0) if weight is None else weight[rows]
-        sizes = n_terms, most_rows, gram_rows, rows.start // most_rows
+        sizes = n_terms, max_rows, gram_rows, rows.start // max_rows
         kernel = _summing_kernel(piece.dtype, values.dtype)
         kernel(*function, *given, theta, center, *sizes, is_wide, pairs, loss_sum, gradient, grams)
     gram = None
-    if gram_share:
-        n_whole, n_left = divmod(len(X), most_rows)
+    if gram_fraction:
+        n_whole, n_left = divmod(len(X), max_rows)
         n_used = n_whole * gram_rows + min(n_left, gram_rows)
         whole = {
             (k, j): np.triu(upper) + np.triu(upper, 1).T
@@ -103,8 +104,8 @@ def sum_rows(
 def score_columns(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
     """Compute ``(X - center) @ theta.T``, shape (n, K)."""
     scores, theta, center = np.empty((len(X), len(theta))), _pad(theta), _pad(center)
-    for rows, piece in dense_pieces(X, _MOST_ROWS):
-        _column_kernel(_put_scores, piece.dtype)(piece, center, theta, scores[rows])
+    for rows, piece in dense_pieces(X, _MAX_ROWS):
+        _column_kernel(_write_scores, piece.dtype)(piece, center, theta, scores[rows])
     return scores
 
 
@@ -112,13 +113,13 @@ def sum_columns(X: NDArray[np.generic], center: Array, residual: Array) -> Array
     """Compute ``residual.T @ (X - center)``, shape (K, p)."""
     center = _pad(center)
     gradient = np.zeros((residual.shape[1], len(center)))
-    for rows, piece in dense_pieces(X, _MOST_ROWS):
+    for rows, piece in dense_pieces(X, _MAX_ROWS):
         _column_kernel(_sum_columns, piece.dtype)(piece, center, residual[rows], gradient)
     return gradient[:, : X.shape[1]]
 
 
 def _pad(rows: Array) -> Array:
-    """Append zeros, so that the last axis has a multiple of eight."""
+    """Pad the last axis with zeros to a multiple of the SIMD vector length, eight."""
     length = rows.shape[-1]
     padded = np.zeros((*rows.shape[:-1], -(-length // LANES) * LANES))
     padded[..., :length] = rows
@@ -128,16 +129,16 @@ def _pad(rows: Array) -> Array:
 @functools.cache
 def _summing_kernel(dtype: Any, target_dtype: Any) -> Any:
     count = types.int64
-    loss = types.FunctionType(SIGNATURE), changed(1), types.boolean
+    loss = types.FunctionType(SIGNATURE), writable(1), types.boolean
     rows = read_only(2, dtype), read_only(1, target_dtype), read_only(1)
     sizes = count, count, count, count, types.boolean
-    sums = read_only(2, np.int64), changed(1), changed(2), changed(3)
-    return compiled(_add_sums, types.void(*loss, *rows, changed(2), changed(1), *sizes, *sums))
+    sums = read_only(2, np.int64), writable(1), writable(2), writable(3)
+    return compiled(_add_sums, types.void(*loss, *rows, writable(2), writable(1), *sizes, *sums))
 
 
 @functools.cache
 def _column_kernel(function: Callable[..., None], dtype: Any) -> Any:
-    arguments = read_only(2, dtype), changed(1), read_only(2), changed(2)
+    arguments = read_only(2, dtype), writable(1), read_only(2), writable(2)
     return compiled(function, types.void(*arguments))
 
 
@@ -151,7 +152,7 @@ def _add_sums(
     theta: Array,
     center: Array,
     n_terms: int,
-    most_rows: int,
+    max_rows: int,
     gram_rows: int,
     first_subblock: int,
     is_wide: bool,
@@ -163,21 +164,22 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
-    # Panels may be larger than the data. The rest is zero, or has residuals of zero.
-    panels = _panels(1 if is_wide else n_panels, most_rows)
-    scaled = _panels(n_panels if len(grams) else 0, most_rows)
+    # Panels may be larger than the data. The padding is zero or has zero residuals, so it adds
+    # nothing to the sums.
+    panels = _panels(1 if is_wide else n_panels, max_rows)
+    scaled = _panels(n_panels if len(grams) else 0, max_rows)
     last = np.zeros(LANES)
     if n_terms - int(has_width) > n_columns:
         last[n_columns % LANES] = 1.0
         panels[min(n_columns // LANES, len(panels) - 1), :, n_columns % LANES] = 1.0
     part = np.zeros((1, padded))
-    targets, losses, factors = np.zeros(most_rows), np.zeros(most_rows), np.zeros(most_rows)
-    scores = np.zeros((n_outputs, most_rows))
-    residuals = np.zeros((n_outputs, most_rows))
-    curvatures = np.zeros((n_outputs, most_rows))
+    targets, losses, factors = np.zeros(max_rows), np.zeros(max_rows), np.zeros(max_rows)
+    scores = np.zeros((n_outputs, max_rows))
+    residuals = np.zeros((n_outputs, max_rows))
+    curvatures = np.zeros((n_outputs, max_rows))
     terms = TermArrays(losses, residuals, curvatures)
-    for start in range(0, n_rows, most_rows):
-        m = min(most_rows, n_rows - start)
+    for start in range(0, n_rows, max_rows):
+        m = min(max_rows, n_rows - start)
         whole = (m + LANES - 1) // LANES * LANES
         if is_wide:
             _fill_tails(X, start, m, center, last, panels)
@@ -186,7 +188,7 @@ def _add_sums(
             if has_width:
                 panels[(n_terms - 1) // LANES, :, (n_terms - 1) % LANES] = 0.0
             _fill_and_score(X, start, m, center, last, theta, panels, scores)
-        # Targets are converted here: a copy of the whole block would need new memory each round.
+        # Convert the targets one sub-block at a time, to avoid allocating a full copy every round.
         targets[:m] = target[start : start + m]
         evaluate(scores, targets[:m], parameters, terms)
         if has_width:
@@ -201,7 +203,7 @@ def _add_sums(
                 _weigh(residuals[k], weight, start, m)
         losses[m:whole] = 0.0
         residuals[:, m:whole] = 0.0
-        subtotal = spread(0.0)
+        subtotal = splat(0.0)
         for i in range(0, whole, LANES):
             subtotal += load(losses, i)
         loss_sum[0] += total(subtotal)
@@ -212,8 +214,8 @@ def _add_sums(
         else:
             _add_gradient(panels, residuals, whole, gradient)
         n_in_gram = min(gram_rows, m)
-        # The first of these rows depends on the sub-block's number in a pseudo-random way.
-        draw = (first_subblock + start // most_rows) * 2654435761 % 4294967296 // 65536
+        # A multiplicative hash of the sub-block's index picks the first row for the Gram matrix.
+        draw = (first_subblock + start // max_rows) * 2654435761 % 4294967296 // 65536
         first = draw % (m - n_in_gram + 1)
         for number in range(len(grams)):
             k, j = pairs[number, 0], pairs[number, 1]
@@ -226,7 +228,7 @@ def _add_sums(
 
 @inlined
 def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
-    # A row of weight 0 adds nothing, even if its loss overflows.
+    # A row with zero weight must add nothing, even if its loss has overflowed.
     for i in range(m):
         w = weight[start + i]
         values[i] = values[i] * w if w > 0.0 else 0.0
@@ -234,14 +236,14 @@ def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
 
 @inlined
 def _panels(n_panels: int, n_rows: int) -> Array:
-    """Allocate panels of zeros, in which each row's eight numbers fill one cache line."""
-    # Panels have room for more rows, so that a row's numbers never lie a multiple of 4096 bytes
-    # apart. At that distance, processors mistake a load for one of data that was just stored.
-    room = n_rows + LANES
-    size = n_panels * room * LANES
+    """Allocate zeroed panels, aligned so that each row's eight values fill one cache line."""
+    # The spare rows keep a row's values from lying a multiple of 4096 bytes apart. At that distance
+    # the CPU mistakes a load for a read of data that it has just stored (4K aliasing).
+    capacity = n_rows + LANES
+    size = n_panels * capacity * LANES
     buffer = np.zeros(size + LANES)
     skipped = -buffer.ctypes.data % 64 // 8
-    return buffer[skipped : skipped + size].reshape(n_panels, room, LANES)
+    return buffer[skipped : skipped + size].reshape(n_panels, capacity, LANES)
 
 
 @inlined
@@ -257,53 +259,53 @@ def _fill_and_score(
 ) -> None:
     """Copy centred rows into the panels and compute their scores, eight rows at a time.
 
-    This is one long function because numba counts array references at each call of another.
+    This is one long function because Numba updates array reference counts on every nested call.
     """
-    n_columns, room = X.shape[1], panels.shape[1]
+    n_columns, capacity = X.shape[1], panels.shape[1]
     n_panels, n_outputs = len(panels), len(theta)
     n_of_columns = (n_columns + LANES - 1) // LANES
     n_fast = _n_fast(X, start, m)
     n_ahead = _ROWS_AHEAD * n_columns
     line = LINE_BYTES // X.itemsize
     n_lines = LANES * n_columns // line + 1
-    filling = load(last, 0)
+    padding = load(last, 0)
     for i in range(0, m, LANES):
         row = (start + i) * n_columns
-        s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = spread(0.0)
+        s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
         n_scored = 0
         if i < n_fast:
             n_scored = n_of_columns
-            place = row + n_ahead
+            offset = row + n_ahead
             for _ in range(n_lines):
-                prefetch(X, place)
-                place += line
+                prefetch(X, offset)
+                offset += line
             for g in range(n_of_columns):
                 t, shift = load(theta, g * LANES), load(center, g * LANES)
-                at, put = row + g * LANES, (g * room + i) * LANES
-                # Numbers beyond the last column belong to the next row and are replaced.
+                at, put = row + g * LANES, (g * capacity + i) * LANES
+                # Values past the last column belong to the next row, so replace them with padding.
                 n_own = n_columns - g * LANES
-                x = first_of(load(X, at) - shift, filling, n_own)
+                x = blend(load(X, at) - shift, padding, n_own)
                 store(panels, put, x)
                 s0 += x * t
-                x = first_of(load(X, at + n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + n_columns) - shift, padding, n_own)
                 store(panels, put + 8, x)
                 s1 += x * t
-                x = first_of(load(X, at + 2 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 2 * n_columns) - shift, padding, n_own)
                 store(panels, put + 16, x)
                 s2 += x * t
-                x = first_of(load(X, at + 3 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 3 * n_columns) - shift, padding, n_own)
                 store(panels, put + 24, x)
                 s3 += x * t
-                x = first_of(load(X, at + 4 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 4 * n_columns) - shift, padding, n_own)
                 store(panels, put + 32, x)
                 s4 += x * t
-                x = first_of(load(X, at + 5 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 5 * n_columns) - shift, padding, n_own)
                 store(panels, put + 40, x)
                 s5 += x * t
-                x = first_of(load(X, at + 6 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 6 * n_columns) - shift, padding, n_own)
                 store(panels, put + 48, x)
                 s6 += x * t
-                x = first_of(load(X, at + 7 * n_columns) - shift, filling, n_own)
+                x = blend(load(X, at + 7 * n_columns) - shift, padding, n_own)
                 store(panels, put + 56, x)
                 s7 += x * t
         else:
@@ -313,7 +315,7 @@ def _fill_and_score(
         for k in range(n_outputs):
             for g in range(n_scored, n_panels):
                 t = load(theta, (k * n_panels + g) * LANES)
-                at = (g * room + i) * LANES
+                at = (g * capacity + i) * LANES
                 s0 += load(panels, at) * t
                 s1 += load(panels, at + 8) * t
                 s2 += load(panels, at + 16) * t
@@ -323,30 +325,30 @@ def _fill_and_score(
                 s6 += load(panels, at + 48) * t
                 s7 += load(panels, at + 56) * t
             store(scores, k * scores.shape[1] + i, totals(s0, s1, s2, s3, s4, s5, s6, s7))
-            s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = spread(0.0)
+            s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = splat(0.0)
             n_scored = 0
 
 
 @inlined
 def _n_fast(X: Any, start: int, m: int) -> int:
-    """Number of the m rows, in groups of eight, that can be read eight numbers at a time."""
+    """Return how many of the m rows, in groups of eight, allow vector loads within `X`'s bounds."""
     n_columns = X.shape[1]
     return int(min(m, (X.size - LANES) // n_columns - start) // LANES * LANES)
 
 
 @inlined
 def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: Array) -> None:
-    """Copy the last columns of wide rows, fewer than eight, and the ones into a panel."""
+    """Copy the trailing columns of wide rows (fewer than eight) and the intercept into a panel."""
     n_columns = X.shape[1]
     first = n_columns // LANES * LANES
     n_left = n_columns - first
     n_fast = _n_fast(X, start, m) if n_left else 0
     if n_fast > 0:
-        shift, filling = load(center, first), load(last, 0)
+        shift, padding = load(center, first), load(last, 0)
         for i in range(n_fast):
-            # Numbers beyond the last column belong to the next row and are replaced.
+            # Values past the last column belong to the next row, so replace them with padding.
             values = load(X, (start + i) * n_columns + first) - shift
-            store(tails, i * LANES, first_of(values, filling, n_left))
+            store(tails, i * LANES, blend(values, padding, n_left))
     for i in range(max(n_fast, 0), m):
         for j in range(first, n_columns):
             tails[0, i, j - first] = X[start + i, j] - center[j]
@@ -354,7 +356,7 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
 
 @inlined
 def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
-    """Return the places of four rows; the last of all m rows stands for those beyond it."""
+    """Return the flat offsets of four rows, repeating the last of the m rows beyond the end."""
     first, last = start + i, start + m - 1
     return (
         first * n_columns,
@@ -368,14 +370,14 @@ def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
 def _score_rows(
     X: Any, start: int, m: int, theta: Array, center: Array, tails: Array, scores: Array
 ) -> None:
-    """Compute scores without a copy of the rows, except for their last columns."""
+    """Compute scores directly from `X`, reading only the trailing columns from a copy."""
     n_columns, padded = X.shape[1], theta.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(theta)):
             at = k * padded
-            s0 = s1 = s2 = s3 = spread(0.0)
+            s0 = s1 = s2 = s3 = splat(0.0)
             for j in range(0, n_whole, LANES):
                 t, shift = load(theta, at + j), load(center, j)
                 s0 += (load(X, r0 + j) - shift) * t
@@ -396,17 +398,17 @@ def _score_rows(
 def _add_gradient_of_rows(
     X: Any, start: int, m: int, center: Array, tails: Array, residuals: Array, sums: Array
 ) -> None:
-    """Add multiples of rows to sums, in row order and without a copy.
+    """Add each row times its residual to `sums`, in row order and without copying the rows.
 
-    Residuals are zero beyond the m rows.
+    The residuals must be zero beyond the m rows.
     """
     n_columns, padded = X.shape[1], sums.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(sums)):
-            f0, f1 = spread(residuals[k, i]), spread(residuals[k, i + 1])
-            f2, f3 = spread(residuals[k, i + 2]), spread(residuals[k, i + 3])
+            f0, f1 = splat(residuals[k, i]), splat(residuals[k, i + 1])
+            f2, f3 = splat(residuals[k, i + 2]), splat(residuals[k, i + 3])
             for j in range(0, n_whole, LANES):
                 shift, at = load(center, j), k * padded + j
                 part = load(sums, at) + f0 * (load(X, r0 + j) - shift)
@@ -419,27 +421,27 @@ def _add_gradient_of_rows(
             at = k * padded + n_whole
             part = load(sums, at)
             for i in range(m):
-                part += spread(residuals[k, i]) * load(tails, i * LANES)
+                part += splat(residuals[k, i]) * load(tails, i * LANES)
             store(sums, at, part)
 
 
 @inlined
 def _add_gradient(panels: Array, residuals: Array, whole: int, gradient: Array) -> None:
-    n_panels, room = panels.shape[0], panels.shape[1]
+    n_panels, capacity = panels.shape[0], panels.shape[1]
     n_outputs, width = residuals.shape
     n_tiled = n_outputs // LANES * LANES
     for g in range(n_panels):
-        at = g * room * LANES
+        at = g * capacity * LANES
         for k in range(0, n_tiled, LANES):
             to = (k * n_panels + g) * LANES
             add_tile(residuals, k * width, width, 1, panels, at, whole, gradient, to, n_panels)
         for k in range(n_tiled, n_outputs):
-            s0 = s1 = s2 = s3 = spread(0.0)
+            s0 = s1 = s2 = s3 = splat(0.0)
             for i in range(0, whole, 4):
-                s0 += spread(residuals[k, i]) * load(panels, at + i * LANES)
-                s1 += spread(residuals[k, i + 1]) * load(panels, at + (i + 1) * LANES)
-                s2 += spread(residuals[k, i + 2]) * load(panels, at + (i + 2) * LANES)
-                s3 += spread(residuals[k, i + 3]) * load(panels, at + (i + 3) * LANES)
+                s0 += splat(residuals[k, i]) * load(panels, at + i * LANES)
+                s1 += splat(residuals[k, i + 1]) * load(panels, at + (i + 1) * LANES)
+                s2 += splat(residuals[k, i + 2]) * load(panels, at + (i + 2) * LANES)
+                s3 += splat(residuals[k, i + 3]) * load(panels, at + (i + 3) * LANES)
             to = (k * n_panels + g) * LANES
             store(gradient, to, load(gradient, to) + ((s0 + s1) + (s2 + s3)))
 
@@ -448,13 +450,16 @@ def _add_gradient(panels: Array, residuals: Array, whole: int, gradient: Array) 
 def _add_gram(
     panels: Array, factors: Array, first: int, m: int, scaled: Array, gram: Array
 ) -> None:
-    """Add rows to the upper triangle; entries left of it in a group of eight are meaningless."""
-    n_panels, room = panels.shape[0], panels.shape[1]
+    """Add weighted rows to the upper triangle of the Gram matrix.
+
+    The diagonal 8 x 8 tiles are written in full, but their entries below the diagonal are unused.
+    """
+    n_panels, capacity = panels.shape[0], panels.shape[1]
     for g in range(n_panels):
         for i in range(first, first + m):
-            at = (g * room + i) * LANES
-            store(scaled, at, spread(factors[i]) * load(panels, at))
-    size, skipped = room * LANES, first * LANES
+            at = (g * capacity + i) * LANES
+            store(scaled, at, splat(factors[i]) * load(panels, at))
+    size, skipped = capacity * LANES, first * LANES
     for g in range(n_panels):
         for a in range(g + 1):
             to = (a * LANES * n_panels + g) * LANES
@@ -462,22 +467,22 @@ def _add_gram(
             add_tile(scaled, at, 1, LANES, panels, panel, m, gram, to, n_panels)
 
 
-def _put_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
-    nothing, tails = np.zeros(LANES), _panels(1, _MOST_ROWS)
-    part = np.zeros((len(theta), _MOST_ROWS))
-    for start in range(0, len(X), _MOST_ROWS):
-        m = min(_MOST_ROWS, len(X) - start)
-        _fill_tails(X, start, m, center, nothing, tails)
+def _write_scores(X: Any, center: Array, theta: Array, scores: Array) -> None:
+    no_intercept, tails = np.zeros(LANES), _panels(1, _MAX_ROWS)
+    part = np.zeros((len(theta), _MAX_ROWS))
+    for start in range(0, len(X), _MAX_ROWS):
+        m = min(_MAX_ROWS, len(X) - start)
+        _fill_tails(X, start, m, center, no_intercept, tails)
         _score_rows(X, start, m, theta, center, tails, part)
         scores[start : start + m] = part[:, :m].T
 
 
 def _sum_columns(X: Any, center: Array, residual: Array, gradient: Array) -> None:
-    nothing, tails = np.zeros(LANES), _panels(1, _MOST_ROWS)
-    residuals, part = np.zeros((len(gradient), _MOST_ROWS)), np.zeros_like(gradient)
-    for start in range(0, len(X), _MOST_ROWS):
-        m = min(_MOST_ROWS, len(X) - start)
-        _fill_tails(X, start, m, center, nothing, tails)
+    no_intercept, tails = np.zeros(LANES), _panels(1, _MAX_ROWS)
+    residuals, part = np.zeros((len(gradient), _MAX_ROWS)), np.zeros_like(gradient)
+    for start in range(0, len(X), _MAX_ROWS):
+        m = min(_MAX_ROWS, len(X) - start)
+        _fill_tails(X, start, m, center, no_intercept, tails)
         residuals[:, m:] = 0.0
         for i in range(m):
             for k in range(len(gradient)):

@@ -1,6 +1,6 @@
-"""The objective of a fit: losses, penalties, and the sums that each block of rows contributes.
+"""The objective function of a linear model, and the sums that each block contributes to it.
 
-One evaluation goes through three steps. `Problem.request` turns a solver's point into a `Request`.
-`block_statistics` answers it for each block of rows, and the answers are added. From the total,
-`Problem.evaluation` computes value, gradient and Hessian of the objective.
+An evaluation has three steps. First, `Problem.request` turns the solver's point into a `Request`.
+Then `block_statistics` evaluates the request on each block of rows, and the results are summed.
+Finally, `Problem.evaluation` computes the objective's value, gradient and Hessian from the total.
 """

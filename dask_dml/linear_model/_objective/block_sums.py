@@ -1,9 +1,10 @@
 """The sums that one block of rows contributes: loss, gradient and weighted Gram matrix.
 
-Dense rows are copied, one sub-block at a time, into float64 scratch memory that stays in cache,
-centred and with a column of ones for the intercept. So the bits do not depend on the block's
-alignment, memory order, strides or byte order, and float32 data is summed in float64. Blocks return
-sums and not means, so that they can be added.
+Dense rows are copied one sub-block at a time into a float64 scratch buffer that fits in the CPU
+cache. The copy is centred and has a column of ones for the intercept. As a result, the sums are
+bit-for-bit identical regardless of the block's alignment, memory order, strides or byte order, and
+float32 data is accumulated in float64. Blocks return sums rather than means so that their results
+can simply be added.
 """
 
 from __future__ import annotations
@@ -30,60 +31,61 @@ from dask_dml._matrix.operations import (
     take_columns,
     take_rows,
 )
-from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_curvature, sample_rows
+from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._utils.typing import Array
 
 if TYPE_CHECKING:
     from dask_dml.linear_model._objective.request import Request
 
-# Rows and columns that are mirrored together, small enough for a processor's cache.
+# `_mirror` copies this many rows and columns at a time, so that they fit in the CPU cache.
 _BAND = 64
 
 
 @dataclass(frozen=True, slots=True)
 class CodedGram(SumRecord):
-    """Sums that a Gram matrix is built from once all blocks are added.
+    """Compact sums for categorical data, expanded to a Gram matrix after all blocks are added.
 
-    The matrix has an entry for each pair of columns, the sums have one only for pairs that can be
-    in one row. With many categories they are a small part.
+    The Gram matrix has an entry for every pair of columns, whereas these sums only cover pairs that
+    can be non-zero in the same row. With many categories, they are much smaller.
     """
 
-    tables: dict[tuple[int, int], Array]  # for each pair of outputs, see `_matrix.kernels.codes`
+    tables: dict[tuple[int, int], Array]  # one per pair of outputs; see `_matrix.kernels.codes`
     n_numbers: int
-    sizes: tuple[int, ...]  # numbers of categories
-    center: Array  # of all columns, shape (p,)
-    shape: tuple[int, int]  # numbers of outputs and terms
+    sizes: tuple[int, ...]  # number of categories of each categorical feature
+    center: Array  # centre of every column, shape (p,)
+    shape: tuple[int, int]  # (number of outputs, number of terms)
 
     def __add__(self, other: Self) -> Self:
         total = {pair: table + other.tables[pair] for pair, table in self.tables.items()}
         return replace(self, tables=total)
 
     def build(self) -> Array:
-        """Build the Gram matrix of centred columns, outputs outermost."""
+        """Build the Gram matrix of the centred columns, ordered by output."""
         from dask_dml._matrix.kernels.codes import build_gram
 
-        whole = {
+        pair_grams = {
             pair: build_gram(table, self.n_numbers, self.sizes, self.center)
             for pair, table in self.tables.items()
         }
-        return join_outputs(whole, *self.shape)
+        return join_outputs(pair_grams, *self.shape)
 
 
 @dataclass(frozen=True, slots=True)
 class Statistics(SumRecord):
-    """Sums over the rows of one block, or of several."""
+    """The loss and its derivatives, summed over the rows of one or more blocks."""
 
     n_rows: int
     loss: float  # weighted sum of losses
     gradient: Array  # gradient of that sum, shape (K, q)
-    gram: Array | None  # Hessian of that sum, outputs outermost, shape (K * q, K * q)
-    # Gradient of the whole objective, times the inverse of the preconditioner, shape (K, q).
+    gram: Array | None  # Hessian of that sum, ordered by output, shape (K * q, K * q)
+    # Gradient of the penalised objective multiplied by the inverse of the preconditioner, shape (K,
+    # q).
     preconditioned: Array | None = None
-    # Takes the place of `gram` until all blocks are added; see `with_gram`.
+    # For categorical data, this replaces `gram` until all blocks are added; see `with_gram`.
     coded: CodedGram | None = None
 
     def with_gram(self) -> Self:
-        """Build the Gram matrix, if blocks have added up a smaller form of it."""
+        """Return these sums with `coded`, if present, expanded to a full Gram matrix."""
         return self if self.coded is None else replace(self, gram=self.coded.build(), coded=None)
 
 
@@ -95,14 +97,14 @@ def block_statistics(
 ) -> Statistics:
     """Compute the sums of one block.
 
-    X has shape (n, p) and any real dtype. The target, shape (n,), has class numbers or values. A
-    weight of None is 1 for all rows.
+    X has shape (n, p) and any real dtype. The target has shape (n,) and holds class indices or
+    regression targets. If `weight` is None, every row has weight 1.
     """
     return sum_block(request, EncodedBlock(X, target, weight)).with_gram()
 
 
 def sum_block(request: Request, block: EncodedBlock) -> Statistics:
-    """Compute the sums of one block, to be added to those of others before `with_gram`."""
+    """Compute the sums of one block; call `with_gram` after adding up all the blocks."""
     X, target, weight, _ = block
     block = EncodedBlock(X, target, aligned_weight(weight))
     if request.share < 1.0:
@@ -117,30 +119,30 @@ def sum_block(request: Request, block: EncodedBlock) -> Statistics:
         drawn = sample_rows(len(target), request.gram_share)
         gram = _sum_sample(replace(request, gram_share=1.0), block, drawn).gram
         return replace(sum_block(replace(request, order=1), block), gram=gram)
-    from dask_dml._loss.kernels import compiled_loss, row_terms
+    from dask_dml._loss.kernels import compiled_loss, make_loss_evaluator
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS
     from dask_dml.linear_model._kernels.sums import sum_rows
 
     loss = compiled_loss(request.loss)
     if loss is None or (request.order == 2 and X.shape[1] > GRAM_COLUMNS):
-        return sum_by_blas(row_terms(request.loss), request, block)
+        return sum_by_blas(make_loss_evaluator(request.loss), request, block)
     gram_share = request.gram_share if request.order == 2 else 0.0
-    given = X, target, block.weight
+    arrays = X, target, block.weight
     return Statistics(
-        len(target), *sum_rows(loss, request.theta, request.center, gram_share, *given)
+        len(target), *sum_rows(loss, request.theta, request.center, gram_share, *arrays)
     )
 
 
-def take_rows_of(block: EncodedBlock, rows: Any) -> EncodedBlock:
-    """Select rows by number, or as a slice."""
+def take_block_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
+    """Select rows of a block by an array of indices or a slice."""
     X, target, weight, _ = block
-    some = X[rows] if isinstance(rows, slice) else take_rows(X, rows)
-    return EncodedBlock(some, target[rows], None if weight is None else weight[rows])
+    subset = X[rows] if isinstance(rows, slice) else take_rows(X, rows)
+    return EncodedBlock(subset, target[rows], None if weight is None else weight[rows])
 
 
 def _sum_sample(request: Request, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:
-    """Sum the rows that were drawn, and scale up to all rows."""
-    sums = sum_block(request, take_rows_of(block, drawn)).with_gram()
+    """Compute the sums over the drawn rows, scaled up to estimate the whole block's sums."""
+    sums = sum_block(request, take_block_rows(block, drawn)).with_gram()
     n_rows = len(block.target)
     factor = n_rows / max(len(drawn), 1)
     gram = None if sums.gram is None else factor * sums.gram
@@ -153,13 +155,13 @@ def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBloc
     if not len(terms):
         return np.zeros((0, 0))
     theta, center = np.ascontiguousarray(request.theta[:, terms]), request.center[columns]
-    some = replace(request, theta=theta, center=center, columns=None)
-    return sum_block(some, block._replace(X=take_columns(block.X, columns))).with_gram().gram
+    subset = replace(request, theta=theta, center=center, columns=None)
+    return sum_block(subset, block._replace(X=take_columns(block.X, columns))).with_gram().gram
 
 
 def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
-    """Compute the sums of rows whose zeros are implicit; see `ImplicitRows`."""
-    from dask_dml._loss.kernels import row_terms
+    """Compute the sums of a sparse or categorical block; see `ImplicitRows`."""
+    from dask_dml._loss.kernels import make_loss_evaluator
 
     X, target, weight, _ = block
     rows, (n_rows, n_columns) = implicit_rows(X), X.shape
@@ -167,27 +169,29 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     theta = request.theta[:, :-1] if has_width else request.theta
     n_outputs, n_terms = theta.shape
     shift, center = split_center(rows, request.center)
-    evaluate = row_terms(request.loss)
+    evaluate = make_loss_evaluator(request.loss)
     loss_sum = 0.0
-    # The last entries belong to a column of ones: they are the sums of residuals and curvatures.
+    # The last row corresponds to a column of ones, so it accumulates the sum of the pointwise
+    # gradients.
     gradient = np.zeros((n_columns + 1, n_outputs))
-    # The terms of no rows tell which outputs need a Gram matrix.
-    none = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
-    grams = {(k, j): rows.start_gram() for k, j, _ in none.iterate_pairs()}
-    # Sums with the column for a width, see `LossTerms`: with others, with itself, and the slope.
+    # Evaluating the loss on zero rows reveals which pairs of outputs need a Gram matrix.
+    empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
+    grams = {(k, j): rows.start_gram() for k, j, _ in empty_terms.iterate_pairs()}
+    # These accumulate the terms for `LossTerms.width_column`: its Gram entries with the other
+    # columns (`across`) and with itself (`square`), and its gradient entry (`slope`).
     across, square, slope = np.zeros((n_columns + 1, 1)), 0.0, 0.0
-    for own, part, scores in score_parts(rows, theta, shift, center):
-        terms = evaluate(scores, target[own], request.order)
+    for span, part, raw_prediction in score_parts(rows, theta, shift, center):
+        terms = evaluate(raw_prediction, target[span], request.order)
         if weight is not None:
-            terms = terms.weigh(weight[own])
+            terms = terms.apply_weight(weight[span])
         loss_sum += _sum_in_order(terms.loss)
-        part.add_gradient(shift, np.ascontiguousarray(terms.residual), gradient)
-        for k, j, own_weight in terms.iterate_pairs():
-            part.add_gram(shift, np.ascontiguousarray(own_weight), grams[k, j])
+        part.add_gradient(shift, np.ascontiguousarray(terms.gradient), gradient)
+        for k, j, pair_weight in terms.iterate_pairs():
+            part.add_gram(shift, np.ascontiguousarray(pair_weight), grams[k, j])
         if terms.width_column is not None:
-            slope += _sum_in_order(terms.residual[:, 0] * terms.width_column)
-            if terms.curvature is not None:
-                factors = terms.curvature[:, 0] * terms.width_column
+            slope += _sum_in_order(terms.gradient[:, 0] * terms.width_column)
+            if terms.hessian is not None:
+                factors = terms.hessian[:, 0] * terms.width_column
                 square += _sum_in_order(factors * terms.width_column)
                 part.add_gradient(shift, factors[:, None], across)
     gradient[:-1] -= center[:, None] * gradient[-1]
@@ -197,8 +201,8 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
         return replace(sums, coded=CodedGram(grams, *form, request.center, theta.shape))
     gram = None
     if grams:
-        whole = {pair: rows.finish_gram(gram, shift, center) for pair, gram in grams.items()}
-        gram = join_outputs(whole, n_outputs, n_terms)
+        pair_grams = {pair: rows.finish_gram(gram, shift, center) for pair, gram in grams.items()}
+        gram = join_outputs(pair_grams, n_outputs, n_terms)
     if has_width:
         sums = replace(sums, gradient=np.append(sums.gradient, [[slope]], axis=1))
         if gram is not None:
@@ -208,7 +212,7 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
 
 
 def _sum_in_order(values: Array) -> float:
-    """Sum from first to last; `numpy.sum` adds pairwise."""
+    """Sum sequentially from first to last, unlike `numpy.sum`, which sums pairwise."""
     return float(np.cumsum(values)[-1]) if len(values) else 0.0
 
 
@@ -225,37 +229,37 @@ def sum_by_blas(
     loss_sum, gradient = 0.0, np.zeros((n_outputs, n_terms))
     size = n_outputs * n_terms if request.order == 2 else 0
     gram = np.zeros((size, size), request.gram_dtype)
-    # With one output, float64 rows are used once: they can be scaled in place.
+    # With a single output, each float64 sub-block is used only once, so it can be scaled in place.
     is_in_place = n_outputs == 1 and request.gram_dtype == np.float64
     scratch = np.empty((0 if is_in_place else scratch_rows(n_terms), n_terms), request.gram_dtype)
     generator = np.random.default_rng(SAMPLE_SEED)
     start = 0
     with single_threaded_blas():
         for design in design_blocks(X, n_terms, request.center):
-            own = slice(start, start + len(design))
-            start = own.stop
-            terms = evaluate(design @ request.theta.T, target[own], request.order)
+            span = slice(start, start + len(design))
+            start = span.stop
+            terms = evaluate(design @ request.theta.T, target[span], request.order)
             if terms.width_column is not None:
                 design[:, -1] = terms.width_column
             if weight is None:
                 loss_sum += float(terms.loss.sum())
             else:
-                loss_sum += float(weight[own] @ terms.loss)
-                terms = terms.weigh(weight[own])
-            gradient += terms.residual.T @ design
-            if terms.curvature is not None and request.gram_share < 1.0:
-                drawn, factors = draw_by_curvature(
-                    generator, request.gram_share, terms.curvature, terms.coupling
+                loss_sum += float(weight[span] @ terms.loss)
+                terms = terms.apply_weight(weight[span])
+            gradient += terms.gradient.T @ design
+            if terms.hessian is not None and request.gram_share < 1.0:
+                drawn, factors = draw_by_hessian(
+                    generator, request.gram_share, terms.hessian, terms.coupling
                 )
-                design, terms = design[drawn], terms.take(drawn).weigh(factors)
-            for k, j, own_weight in terms.iterate_pairs():
+                design, terms = design[drawn], terms.take(drawn).apply_weight(factors)
+            for k, j, pair_weight in terms.iterate_pairs():
                 scaled = design if is_in_place else scratch[: len(design)]
-                np.multiply(design, np.sqrt(own_weight)[:, None], out=scaled, casting="same_kind")
+                np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
                 if n_outputs == 1:
-                    # BLAS adds to one triangle in place, which spares passes over a large matrix.
+                    # BLAS updates one triangle in place, which saves passes over a large matrix.
                     add_outer_products(gram, scaled)
                 else:
-                    # NumPy calls syrk for a matrix times its own transpose: half of the work.
+                    # NumPy uses syrk for a matrix times its own transpose, which halves the work.
                     add_pair(gram.reshape((n_outputs, n_terms) * 2), k, j, scaled.T @ scaled)
     if request.order == 1:
         return Statistics(start, loss_sum, gradient, None)

@@ -1,12 +1,13 @@
-"""Rows whose columns are split into blocks, which may lie on several machines.
+"""Evaluation of the objective when the columns are split into blocks, possibly across machines.
 
-Such rows are evaluated in three phases; see `_engine.query`. Only scores and residuals travel: one
-number for each row and output. The result is that of whole rows, up to rounding.
+Such data is evaluated in three phases; see `_engine.query`. Workers exchange only raw predictions
+("scores") and pointwise gradients ("residuals"), one number per row and output. Up to rounding, the
+result is the same as for unsplit rows.
 
-A block-diagonal preconditioner stays where its columns are. Each column block forms the Hessian of
-the objective by its own coefficients, one output at a time, and factors it. From then on it returns
-its slice of the gradient and also that slice times the inverse of its Hessian. Neither the Hessian
-nor its factor is sent to anybody.
+Each block of the block-diagonal preconditioner stays on the worker that holds its columns. A column
+block forms the Hessian of the objective with respect to its own coefficients, one output at a time,
+and factorises it. From then on it returns its slice of the gradient, both as is and multiplied by
+the inverse of that Hessian. Neither the Hessian nor its factor is ever sent to another process.
 """
 
 from __future__ import annotations
@@ -41,19 +42,21 @@ from dask_dml.linear_model._objective.block_sums import Statistics
 if TYPE_CHECKING:
     from dask_dml.linear_model._objective.request import Preconditioner, Request
 
-# Added to the diagonal, relative to its mean: constant or equal columns make a Hessian singular.
+# Constant or duplicate features make a Hessian singular, so this multiple of its mean diagonal
+# entry is added to the diagonal.
 _RIDGE = 1e-10
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseQuery(EncodedQuery[Any]):
-    """A query of rows whose columns lie in several places; see `Query.keeps_parts`."""
+    """A query on data whose columns are split into blocks; see `Query.keeps_parts`."""
 
     whole: Phases[Any]
     keeps_parts: bool = False
     label: str = "gradient"
 
-    is_aggregate = True  # scores and residuals travel between workers, but are not in the answer
+    # Workers exchange per-row values with each other, but the result contains only sums.
+    is_aggregate = True
 
     def phases(self, edges: tuple[int, ...]) -> Phases[Any]:
         return self.whole
@@ -64,9 +67,10 @@ class PhaseQuery(EncodedQuery[Any]):
 
 @dataclass(frozen=True)
 class StatisticsPhases:
-    """Computes loss and gradient, but no Gram matrix: that needs all columns of a row in one place.
+    """The three phases that compute the loss and gradient of column-split data.
 
-    For `edges`, see `column_edges`.
+    They do not compute a Gram matrix, which would need all the columns of a row on one worker.
+    `edges` holds the boundaries of the column blocks; see `column_edges`.
     """
 
     request: Request
@@ -92,7 +96,7 @@ class StatisticsPhases:
         return slice(*self.edges[column_block : column_block + 2])
 
     def _center(self, column_block: int) -> Array | None:
-        """Return the center of a column block, shape (p_c,), or None if it is zero."""
+        """Return the centre of a column block's p_c columns, or None if it is all zeros."""
         center = self.request.center[self._columns(column_block)]
         return center if np.any(center) else None
 
@@ -103,7 +107,7 @@ class StatisticsPhases:
 
 @dataclass(frozen=True, slots=True)
 class ScoresPhase(Phase):
-    """Computes the part of the scores that a column block contributes, shape (n, K)."""
+    """Computes one column block's contribution to the raw predictions, shape (n, K)."""
 
     center: Array | None
     theta: Array
@@ -117,19 +121,20 @@ class ScoresPhase(Phase):
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
         if isinstance(rows, np.ndarray):
             return score_columns(rows, self.theta, center)
-        scores = np.empty((rows.shape[0], len(self.theta)))
-        for own, part in score_blocks(rows, self.theta, center):
-            scores[own] = part
-        return scores
+        raw_prediction = np.empty((rows.shape[0], len(self.theta)))
+        for span, part in score_blocks(rows, self.theta, center):
+            raw_prediction[span] = part
+        return raw_prediction
 
 
 @dataclass(frozen=True, slots=True)
 class LossPhase(Phase):
-    """Computes the loss, and the weighted residual of each row.
+    """Computes the loss and each row's weighted pointwise gradient (its residual).
 
-    `intercepts` has shape (K, 1), or (K, 0) without intercepts. The gradient is theirs. They are a
-    column block of their own: `hessian`, shape (K, 1), preconditions them. `slope` is a row's share
-    of the penalty's gradient.
+    `intercepts` has shape (K, 1), or (K, 0) if the model has no intercept. The returned sums hold
+    the gradient with respect to the intercepts only. The intercepts are treated as a separate
+    column block, which is preconditioned with `hessian`, shape (K, 1). `slope` is the gradient of
+    the penalty divided by the total number of rows.
     """
 
     loss: Loss
@@ -140,7 +145,7 @@ class LossPhase(Phase):
     slope: Array | None = None
     hessian: Array | None = None
 
-    def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
+    def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
         target, weight, _ = rows.kept[TARGET]
         n_rows, factor = len(target), 1.0
         if self.share < 1.0:
@@ -149,16 +154,16 @@ class LossPhase(Phase):
             weight = None if weight is None else weight[drawn]
         weight = aligned_weight(weight)
         residual, loss = np.empty((len(target), len(self.intercepts))), 0.0
-        for own, terms in _iterate_terms(self.loss, scores, self.intercepts, target, 1):
+        for span, terms in _iterate_terms(self.loss, raw_prediction, self.intercepts, target, 1):
             if weight is not None:
-                terms = terms.weigh(weight[own])
+                terms = terms.apply_weight(weight[span])
             loss += float(_sum_rows(terms.loss[:, None])[0])
-            residual[own] = terms.residual
+            residual[span] = terms.gradient
         gradient = np.zeros(self.intercepts.shape)
         if gradient.size:
             gradient[:, 0] = factor * _sum_rows(residual)
         if factor != 1.0:
-            # The sampled rows stand for all rows.
+            # Scale up the subsample so that it estimates the sum over all rows.
             residual *= factor
         preconditioned = None
         if self.slope is not None and self.hessian is not None:
@@ -179,7 +184,7 @@ class GradientPhase(Phase):
         from dask_dml.linear_model._kernels.sums import sum_columns
 
         X = _take_sample(X, self.share, self.draw)
-        # Arrays that came over the network may not be aligned.
+        # Arrays received over the network may be unaligned.
         residual = np.require(residual, np.float64, ["C", "A"])
         center = np.zeros(X.shape[1]) if self.center is None else self.center
         if isinstance(X, np.ndarray):
@@ -187,31 +192,32 @@ class GradientPhase(Phase):
         rows = implicit_rows(X)
         shift, implied = split_center(rows, center)
         across = np.zeros((X.shape[1] + 1, residual.shape[1]))
-        for own, part in iterate_parts(rows, SUBBLOCK_ROWS):
-            part.add_gradient(shift, residual[own], across)
+        for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
+            part.add_gradient(shift, residual[span], across)
         return np.ascontiguousarray((across[:-1] - implied[:, None] * across[-1]).T)
 
 
 def _iterate_terms(
-    loss: Loss, scores: Array, intercepts: Array, target: NDArray[np.generic], order: int
+    loss: Loss, raw_prediction: Array, intercepts: Array, target: NDArray[np.generic], order: int
 ) -> Iterator[tuple[slice, LossTerms]]:
-    """Evaluate a loss on some rows after the other, and yield these rows and their terms.
+    """Evaluate a loss one sub-block at a time, yielding each slice of rows and its loss terms.
 
-    The next step may overwrite the terms. Scores of shape (n, K) lack the intercepts.
+    Each iteration may overwrite the previous terms. `raw_prediction` has shape (n, K) and does not
+    yet include the intercepts.
     """
-    from dask_dml._loss.kernels import row_terms
+    from dask_dml._loss.kernels import make_loss_evaluator
 
-    evaluate, n_rows = row_terms(loss), subblock_rows(scores.shape[1])
-    scratch = np.empty((min(n_rows, len(scores)), scores.shape[1]))
+    evaluate, n_rows = make_loss_evaluator(loss), subblock_rows(raw_prediction.shape[1])
+    scratch = np.empty((min(n_rows, len(raw_prediction)), raw_prediction.shape[1]))
     constant = intercepts.sum(axis=1)
-    for start in range(0, len(scores), n_rows):
-        rows = slice(start, min(start + n_rows, len(scores)))
-        own = np.add(scores[rows], constant, out=scratch[: rows.stop - start])
-        yield rows, evaluate(own, target[rows], order)
+    for start in range(0, len(raw_prediction), n_rows):
+        rows = slice(start, min(start + n_rows, len(raw_prediction)))
+        with_intercept = np.add(raw_prediction[rows], constant, out=scratch[: rows.stop - start])
+        yield rows, evaluate(with_intercept, target[rows], order)
 
 
 def _sum_rows(values: Array) -> Array:
-    """Sum rows, shape (n, K), to shape (K,), as eight sums over every eighth row."""
+    """Sum an array of shape (n, K) over its rows, using eight interleaved partial sums."""
     n_whole = len(values) // 8 * 8
     sums = values[:n_whole].reshape(-1, 8, values.shape[1]).sum(axis=0)
     sums[: len(values) - n_whole] += values[n_whole:]
@@ -231,22 +237,28 @@ def _take_sample(X: BlockMatrix, share: float, draw: int) -> BlockMatrix:
 
 @dataclass(frozen=True, slots=True)
 class HessianSums(SumRecord):
-    """Sums over rows: curvatures (K,), and each column block's Gram matrices (K, p_c, p_c)."""
+    """The diagonal blocks of the loss's Hessian, summed over rows.
 
-    curvature: Array
+    `intercept_hessian` has shape (K,), and `grams` has one array of shape (K, p_c, p_c) per column
+    block.
+    """
+
+    intercept_hessian: Array
     grams: tuple[Array, ...]
 
 
 class HessianPhases(StatisticsPhases):
-    """Computes the Hessians of the losses for each column block, at the preconditioner's point."""
+    """Computes each column block's Hessian of the loss, at the preconditioner's point."""
 
     def scores_phase(self, column_block: int) -> ScoresPhase:
-        theta = _preconditioner_of(self.request).theta[:, self._columns(column_block)]
+        theta = _get_preconditioner(self.request).theta[:, self._columns(column_block)]
         return ScoresPhase(self._center(column_block), np.ascontiguousarray(theta), 1.0, 0)
 
     def target_phase(self) -> Any:
-        theta = _preconditioner_of(self.request).theta
-        return CurvaturePhase(self.request.loss, np.ascontiguousarray(theta[:, self.edges[-1] :]))
+        theta = _get_preconditioner(self.request).theta
+        return PointwiseHessianPhase(
+            self.request.loss, np.ascontiguousarray(theta[:, self.edges[-1] :])
+        )
 
     def sums_phase(self, column_block: int) -> Any:
         return GramPhase(self._center(column_block))
@@ -255,44 +267,45 @@ class HessianPhases(StatisticsPhases):
         return HessianSums(target_sums, tuple(column_sums))
 
 
-def _preconditioner_of(request: Request) -> Preconditioner:
+def _get_preconditioner(request: Request) -> Preconditioner:
     assert request.preconditioner is not None
     return request.preconditioner
 
 
 @dataclass(frozen=True, slots=True)
-class CurvaturePhase(Phase):
-    """Computes the weighted second derivatives of each row's loss, shape (n, K)."""
+class PointwiseHessianPhase(Phase):
+    """Computes the diagonal of each row's weighted pointwise hessian, shape (n, K)."""
 
     loss: Loss
     intercepts: Array
 
-    def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
+    def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
         target, weight, _ = rows.kept[TARGET]
-        curvature = np.empty((len(target), len(self.intercepts)))
-        for own, terms in _iterate_terms(self.loss, scores, self.intercepts, target, 2):
-            assert terms.curvature is not None
-            curvature[own] = terms.curvature
+        hessian = np.empty((len(target), len(self.intercepts)))
+        for span, terms in _iterate_terms(self.loss, raw_prediction, self.intercepts, target, 2):
+            assert terms.hessian is not None
+            hessian[span] = terms.hessian
             if terms.coupling is not None:
-                curvature[own] -= terms.coupling * terms.coupling
+                hessian[span] -= terms.coupling * terms.coupling
         if (aligned := aligned_weight(weight)) is not None:
-            curvature *= aligned[:, None]
-        return TargetResult(_sum_rows(curvature), curvature)
+            hessian *= aligned[:, None]
+        return TargetResult(_sum_rows(hessian), hessian)
 
 
 @dataclass(frozen=True, slots=True)
 class GramPhase(Phase):
-    """Computes ``(X - center).T @ diag(curvature[:, k]) @ (X - center)`` for each output k.
+    """Computes ``(X - center).T @ diag(hessian[:, k]) @ (X - center)`` for each output k.
 
-    The curvatures, shape (n, K), must not be negative. The result has shape (K, p_c, p_c).
+    The pointwise hessians have shape (n, K) and must be non-negative. The result has shape (K, p_c,
+    p_c).
     """
 
     center: Array | None
 
-    def __call__(self, number: int, X: BlockMatrix, curvature: Array, /) -> Array:
-        # Arrays that came over the network may not be aligned.
-        curvature = np.require(curvature, np.float64, ["C", "A"])
-        n_columns, n_outputs = X.shape[1], curvature.shape[1]
+    def __call__(self, number: int, X: BlockMatrix, hessian: Array, /) -> Array:
+        # Arrays received over the network may be unaligned.
+        hessian = np.require(hessian, np.float64, ["C", "A"])
+        n_columns, n_outputs = X.shape[1], hessian.shape[1]
         gram = np.zeros((n_outputs, n_columns, n_columns))
         if not isinstance(X, np.ndarray):
             rows = implicit_rows(X)
@@ -300,11 +313,11 @@ class GramPhase(Phase):
             shift, implied = split_center(rows, center)
             for k in range(n_outputs):
                 sums = rows.start_gram()
-                for own, part in iterate_parts(rows, SUBBLOCK_ROWS):
-                    part.add_gram(shift, np.ascontiguousarray(curvature[own, k]), sums)
+                for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
+                    part.add_gram(shift, np.ascontiguousarray(hessian[span, k]), sums)
                 gram[k] = rows.finish_gram(sums, shift, implied)[:-1, :-1]
             return gram
-        root, start = np.sqrt(curvature), 0
+        root, start = np.sqrt(hessian), 0
         with single_threaded_blas():
             for design in design_blocks(X, n_columns, self.center):
                 for k in range(n_outputs):
@@ -315,16 +328,16 @@ class GramPhase(Phase):
 
 
 def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
-    """Factor the Hessian of the objective by the coefficients of a column block.
+    """Return the lower Cholesky factors of the objective's Hessian for one column block.
 
-    `gram`, shape (K, p_c, p_c), is the Hessian of the losses, summed over all rows. See
-    `Preconditioner` for the others. Returns lower Cholesky factors.
+    `gram`, shape (K, p_c, p_c), is the Hessian of the loss summed over all rows. See
+    `Preconditioner` for `multiplier` and `strength`.
     """
     hessian = multiplier * gram
-    every = np.arange(hessian.shape[1])
-    hessian[:, every, every] += strength
-    mean = hessian[:, every, every].mean(axis=1)
-    hessian[:, every, every] += np.where(mean > 0.0, _RIDGE * mean, 1.0)[:, None]
+    indices = np.arange(hessian.shape[1])
+    hessian[:, indices, indices] += strength
+    mean = hessian[:, indices, indices].mean(axis=1)
+    hessian[:, indices, indices] += np.where(mean > 0.0, _RIDGE * mean, 1.0)[:, None]
     with single_threaded_blas():
         return np.stack([scipy.linalg.cholesky(block, lower=True) for block in hessian])
 
@@ -334,35 +347,36 @@ def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
 
 @dataclass(frozen=True)
 class PreconditionedPhases(StatisticsPhases):
-    """Computes loss, gradient, and the preconditioned gradient of the whole objective.
+    """Computes the loss, its gradient, and the preconditioned gradient of the full objective.
 
-    Each block of rows adds its share of the penalty's gradient, in proportion to its rows.
+    Each block of rows contributes a part of the penalty's gradient, proportional to its row count.
     """
 
-    n_rows: int  # rows of all blocks
-    # Sums of the losses' second derivatives at the preconditioner's coefficients, shape (K,).
-    curvature: Array
-    # Factor of each column block's Hessian, if this process has them all.
+    n_rows: int  # total over all blocks
+    # Sum of the pointwise hessians at the preconditioner's coefficients, shape (K,).
+    intercept_hessian: Array
+    # Cholesky factors of each column block's Hessian. Empty unless this process holds all the
+    # column blocks.
     factors: tuple[Array, ...] = ()
 
     def target_phase(self) -> Any:
-        own = _preconditioner_of(self.request)
-        slope = own.strength[-1] * self.request.theta[:, self.edges[-1] :] / self.n_rows
-        hessian = own.multiplier * self.curvature + own.strength[-1]
+        preconditioner = _get_preconditioner(self.request)
+        slope = preconditioner.strength[-1] * self.request.theta[:, self.edges[-1] :] / self.n_rows
+        hessian = preconditioner.multiplier * self.intercept_hessian + preconditioner.strength[-1]
         hessian = np.where(hessian > 0.0, hessian, 1.0)[:, None]
         plain = super().target_phase()
-        return replace(plain, multiplier=own.multiplier, slope=slope, hessian=hessian)
+        return replace(plain, multiplier=preconditioner.multiplier, slope=slope, hessian=hessian)
 
     def sums_phase(self, column_block: int) -> Any:
-        own, columns = _preconditioner_of(self.request), self._columns(column_block)
-        slope = self.request.theta[:, columns] * own.strength[columns] / self.n_rows
+        preconditioner, columns = _get_preconditioner(self.request), self._columns(column_block)
+        slope = self.request.theta[:, columns] * preconditioner.strength[columns] / self.n_rows
         factor = self.factors[column_block] if self.factors else None
         center = self._center(column_block)
-        return PreconditionedGradientPhase(center, slope, own.multiplier, factor)
+        return PreconditionedGradientPhase(center, slope, preconditioner.multiplier, factor)
 
     def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> Any:
-        of_intercepts = np.stack([target_sums.gradient, target_sums.preconditioned])
-        gradient, preconditioned = np.concatenate([*column_sums, of_intercepts], axis=2)
+        intercept_sums = np.stack([target_sums.gradient, target_sums.preconditioned])
+        gradient, preconditioned = np.concatenate([*column_sums, intercept_sums], axis=2)
         return replace(target_sums, gradient=gradient, preconditioned=preconditioned)
 
 
@@ -370,7 +384,8 @@ class PreconditionedPhases(StatisticsPhases):
 class PreconditionedGradientPhase(Phase):
     """Computes a column block's slice of the gradient, plain and preconditioned: (2, K, p_c).
 
-    `slope` is a row's share of the penalty's gradient. The column block inserts its own `factor`.
+    `slope` is the gradient of the penalty divided by the total number of rows. The column block
+    fills in `factor` with its own Cholesky factor before the phase runs.
     """
 
     center: Array | None
@@ -383,10 +398,10 @@ class PreconditionedGradientPhase(Phase):
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
         assert self.factor is not None
         gradient = GradientPhase(self.center)(number, X, residual)
-        whole = self.multiplier * gradient + X.shape[0] * self.slope
+        penalised = self.multiplier * gradient + X.shape[0] * self.slope
         with single_threaded_blas():
             solved = [
-                scipy.linalg.cho_solve((factor, True), own)
-                for factor, own in zip(self.factor, whole, strict=True)
+                scipy.linalg.cho_solve((factor, True), rhs)
+                for factor, rhs in zip(self.factor, penalised, strict=True)
             ]
         return np.stack([gradient, solved])

@@ -1,8 +1,9 @@
-"""Folds of cross-validation, whose training sets and scores take one pass each.
+"""Cross-validation folds, with queries that train or score all folds in a single pass.
 
-Every row is held out in one fold, and a training set is all other folds. So one pass that sums each
-fold by itself gives the sums of every training set. The penalty is added afterwards: the same pass
-serves all its strengths. Another pass scores the held-out rows by many models.
+Every row belongs to exactly one fold, and each training set consists of all the other folds. One
+pass that sums each fold separately therefore gives the sums of every training set. The penalty is
+added afterwards, so the same pass serves the whole regularisation path. A second pass scores many
+models on their validation folds.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import (
     TARGET,
+    DataSummary,
     EncodedBlock,
     EncodedQuery,
     EncodedTarget,
     HeldOut,
-    Survey,
     TargetEncoder,
     aligned_weight,
 )
@@ -36,20 +37,21 @@ from dask_dml._loss.losses import LogisticLoss, LossTerms, MultinomialLoss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model._objective.block_sums import Statistics, take_rows_of
+from dask_dml.linear_model._objective.block_sums import Statistics, take_block_rows
 from dask_dml.linear_model._objective.request import Request
 
 DEFAULT_FOLDS = 5
 
-# scikit-learn clips probabilities at the machine epsilon.
-_LARGEST_LOG_LOSS = -float(np.log(np.finfo(np.float64).eps))
-# A target whose variance is below this share of its mean square is constant up to rounding.
-_CONSTANT_SHARE = 1e-13
-_SCORING = "scores of the rows held out"  # for ``history_``
+# scikit-learn clips probabilities at machine epsilon, which caps a sample's log loss at this value.
+_MAX_LOG_LOSS = -float(np.log(np.finfo(np.float64).eps))
+# A target is considered constant, up to rounding, if its variance is below this fraction of its
+# mean square.
+_CONSTANT_TOL = 1e-13
+_SCORING = "validation scores"  # description shown in ``history_``
 
 
 def check_folds(name: str, cv: Any) -> None:
-    """Refuse an argument `cv` that no data could have, before any is read."""
+    """Validate the `cv` parameter as far as possible without reading any data."""
     if isinstance(cv, Integral) and not isinstance(cv, bool):
         if cv < 2:
             raise ValueError(f"{name}(cv={cv!r}): there must be at least 2 folds")
@@ -65,59 +67,59 @@ def check_folds(name: str, cv: Any) -> None:
 
 
 class RunningFolds(NamedTuple):
-    """Folds of a block that follow from a row's number among all rows, or among its class."""
+    """Assigns a block's rows to folds by their position in the dataset or within their class."""
 
-    # Row numbers at which folds begin, for each class, shape (c, n_folds + 1). A single row of
-    # numbers is for all classes.
+    # Positions at which the folds start, for each of c classes, shape (c, n_folds + 1). If the
+    # folds are not stratified, c is 1 and the positions count all rows.
     edges: NDArray[Any]
-    before: NDArray[np.intp]  # numbers of rows in earlier blocks, shape (c,)
+    before: NDArray[np.intp]  # number of rows of each class in earlier blocks, shape (c,)
 
     def assign(self, target: NDArray[np.generic]) -> NDArray[np.intp]:
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
         folds = np.empty(len(target), dtype=np.intp)
         for label, (edges, before) in enumerate(zip(self.edges, self.before, strict=True)):
-            own = np.flatnonzero((target == label) | (len(self.edges) == 1))
-            folds[own] = np.searchsorted(edges, before + np.arange(len(own)), side="right") - 1
+            rows = np.flatnonzero((target == label) | (len(self.edges) == 1))
+            folds[rows] = np.searchsorted(edges, before + np.arange(len(rows)), side="right") - 1
         return folds
 
 
-# Rules for the rows of a block, or the fold numbers that the user gave, shape (n,).
+# A block's folds are either a rule, or one explicit fold index per row from the user's splits.
 BlockFolds = RunningFolds | NDArray[np.intp]
 
 
 def make_folds(
-    name: str, cv: Any, source: Source, survey: Survey
+    name: str, cv: Any, source: Source, summary: DataSummary
 ) -> tuple[int, Sequence[BlockFolds]]:
-    """Return the number of folds, and the folds of each block's rows.
+    """Return the number of folds and the fold assignment of each block.
 
-    As in scikit-learn, a number means `StratifiedKFold` for a classifier and `KFold` for a
-    regressor, neither shuffled; None is 5 folds. The test rows of the folds must divide the data.
-    Splits that are listed row by row need data in this process.
+    As in scikit-learn, an integer means unshuffled `StratifiedKFold` for a classifier and
+    unshuffled `KFold` for a regressor, and None means 5 folds. The test sets must partition the
+    data. Splitters that list row indices explicitly require the data to be in this process.
     """
-    # Imported here, because that takes longer than the import of all linear models.
+    # This import is deferred because it takes longer than importing all the linear models.
     from sklearn.model_selection import BaseCrossValidator, KFold, StratifiedKFold, check_cv
 
-    is_stratified = len(survey.classes) > 0
+    is_stratified = len(summary.classes) > 0
     plain = StratifiedKFold if is_stratified else KFold
     if cv is None or isinstance(cv, Integral):
         cv = plain(DEFAULT_FOLDS if cv is None else int(cv))
     if type(cv) is KFold and not cv.shuffle:
         return cv.n_splits, consecutive_folds(source.row_chunks, cv.n_splits)
     if is_stratified and type(cv) is StratifiedKFold and not cv.shuffle:
-        folds = stratified_folds(survey, len(source.row_chunks), cv.n_splits)
-        if (least := survey.class_rows.min()) < cv.n_splits:
+        folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
+        if (smallest := summary.class_rows.min()) < cv.n_splits:
             warnings.warn(
-                f"The least populated class in y has only {least:.0f} members, which is less than "
-                f"n_splits={cv.n_splits}.",
+                f"The least populated class in y has only {smallest:.0f} members, which is less "
+                f"than n_splits={cv.n_splits}.",
                 UserWarning,
                 stacklevel=2,
             )
         return cv.n_splits, folds
     if not isinstance(source, ArraySource):
-        made = type(cv).__name__ if isinstance(cv, BaseCrossValidator) else "an iterable"
+        cv_name = type(cv).__name__ if isinstance(cv, BaseCrossValidator) else "an iterable"
         raise IncompatibleError(
-            f"{name}(cv={made}) lists splits row by row, and the data is not in this process: use "
-            "a number of folds, KFold or StratifiedKFold without shuffling, or NumPy arrays"
+            f"{name}(cv={cv_name}) lists splits row by row, and the data is not in this process: "
+            "use a number of folds, KFold or StratifiedKFold without shuffling, or NumPy arrays"
         )
     return _read_splits(name, check_cv(cv, source.y, classifier=is_stratified), source)
 
@@ -129,9 +131,9 @@ def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence
         others = np.setdiff1d(rows, rows[test])
         if np.any(folds[test] >= 0) or not np.array_equal(np.sort(rows[training]), others):
             raise DataError(
-                f"{name}(cv=...): split {n_folds} tests rows that another one tests too, or does "
-                "not train on all other rows; sums are shared among folds whose test rows divide "
-                "the data, as those of KFold and GroupKFold do"
+                f"{name}(cv=...): split {n_folds} shares test rows with another split, or does not "
+                "train on all remaining rows; the folds share their sums, so the test sets must "
+                "partition the data, as they do for KFold and GroupKFold"
             )
         folds[test] = n_folds
         n_folds += 1
@@ -144,9 +146,9 @@ def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence
 
 
 def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFolds]:
-    """Make folds of consecutive rows, as scikit-learn's ``KFold(n_folds)``, for each block.
+    """Assign each block's rows to contiguous folds, like scikit-learn's ``KFold(n_folds)``.
 
-    `row_chunks` has the number of rows of each block.
+    `row_chunks` holds the number of rows in each block.
     """
     n_rows = sum(row_chunks)
     if n_folds > n_rows:
@@ -155,22 +157,22 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFold
             "use fewer folds"
         )
     number = np.arange(n_folds + 1)
-    # The first folds have a row more than the others, if they cannot be equal.
+    # If the rows do not divide evenly, the first folds get one extra row each.
     edges = (number * (n_rows // n_folds) + np.minimum(number, n_rows % n_folds))[None]
     before = np.cumsum(row_chunks) - row_chunks
     return [RunningFolds(edges, before[[block]]) for block in range(len(row_chunks))]
 
 
-def stratified_folds(survey: Survey, n_blocks: int, n_folds: int) -> list[BlockFolds]:
-    """Make folds with equal shares of the classes, as scikit-learn's ``StratifiedKFold(n_folds)``.
+def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[BlockFolds]:
+    """Assign each block's rows to folds, like scikit-learn's ``StratifiedKFold(n_folds)``.
 
-    The survey is that of all blocks.
+    `summary` must cover all blocks.
     """
-    classes = survey.classes
+    classes = summary.classes
     rows = np.zeros((n_blocks, len(classes)), dtype=np.intp)
     first = np.full(len(classes), np.iinfo(np.intp).max)
     n_before = 0
-    for run in survey.class_runs:
+    for run in summary.class_runs:
         at = np.searchsorted(classes, run.classes)
         rows[run.block, at] = run.rows
         first[at] = np.minimum(first[at], n_before + run.first)
@@ -181,7 +183,8 @@ def stratified_folds(survey: Survey, n_blocks: int, n_folds: int) -> list[BlockF
             f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
             f"have {counts[:10].tolist()} rows; use fewer folds"
         )
-    # Rows are sorted by class, classes by their first row, and dealt out to the folds in turn.
+    # As in scikit-learn, fold sizes follow from sorting the rows by class, with classes in order of
+    # first appearance, and dealing them out to the folds round-robin.
     order = np.argsort(first, kind="stable")
     ends = np.append(0, np.cumsum(counts[order]))
     n_dealt = np.diff(-((np.arange(n_folds) - ends[:, None]) // n_folds), axis=0)
@@ -195,8 +198,8 @@ def stratified_folds(survey: Survey, n_blocks: int, n_folds: int) -> list[BlockF
 class FoldEncoder(Step):
     """Encodes targets like `TargetEncoder`, and assigns rows to folds.
 
-    There is an entry in `folds` for each block; see `make_folds`. Scores of held-out rows use the
-    sample weights, not the class weights.
+    `folds` has one entry per block; see `make_folds`. Validation scores use the sample weights but
+    not the class weights.
     """
 
     target: TargetEncoder
@@ -216,19 +219,19 @@ class FoldEncoder(Step):
 
 
 def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.intp]]]:
-    """Yield each fold that has rows, and these rows, as a slice if they are consecutive."""
+    """Yield each non-empty fold and its row indices, as a slice if they are contiguous."""
     for k in np.flatnonzero(np.bincount(fold)):
         rows = np.flatnonzero(fold == k)
         first, last = int(rows[0]), int(rows[-1])
-        is_run = last - first + 1 == len(rows)
-        yield int(k), slice(first, last + 1) if is_run else rows
+        is_contiguous = last - first + 1 == len(rows)
+        yield int(k), slice(first, last + 1) if is_contiguous else rows
 
 
 @dataclass(frozen=True, slots=True)
 class FoldStatistics(SumRecord):
-    """Sums over the rows of each fold; None for a fold without rows.
+    """The sums over each fold's rows, with None for an empty fold.
 
-    `weight`, shape (n_folds,), has the sums of the training weights.
+    `weight`, shape (n_folds,), holds the total training weight of each fold.
     """
 
     folds: tuple[Statistics | None, ...]
@@ -245,16 +248,16 @@ class FoldStatistics(SumRecord):
         return self.training(len(self.folds))
 
     def training(self, held_out: int) -> Statistics:
-        """Sum all folds but one. Subtracting it from the total would lose digits."""
+        """Sum all folds except one; subtracting that fold from the total would be less precise."""
         return self.add_folds([k for k in range(len(self.folds)) if k != held_out])
 
     def add_folds(self, numbers: Iterable[int]) -> Statistics:
-        """Sum the folds with these numbers."""
+        """Sum the folds with the given indices."""
         present = [fold for fold in (self.folds[k] for k in numbers) if fold is not None]
         if not present:
             raise DataError(
-                f"all rows are held out in one of {len(self.folds)} folds, and none is left to "
-                "train on: give cv folds that divide the rows"
+                f"all rows are in the same one of {len(self.folds)} folds, so none is left to "
+                "train on: use a cv that spreads the rows over the folds"
             )
         return reduce(add, present)
 
@@ -265,14 +268,14 @@ class FoldStatistics(SumRecord):
 
 @dataclass(frozen=True, slots=True)
 class FoldSums(SumRecord):
-    """Answers to a `FoldRequest`, one for each of its requests."""
+    """The result of a `FoldRequest`, with one entry for each of its requests."""
 
     answers: tuple[FoldStatistics, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class FoldRequest(EncodedQuery[FoldSums]):
-    """Asks every block for the sums of several requests, fold by fold."""
+    """Query that evaluates several requests separately on each fold."""
 
     requests: tuple[Request, ...]
     n_folds: int
@@ -283,39 +286,42 @@ class FoldRequest(EncodedQuery[FoldSums]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> FoldSums:
-        answers: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
+        results: list[list[Statistics | None]] = [[None] * self.n_folds for _ in self.requests]
         fold_weight = np.zeros(self.n_folds)
         for k, rows in fold_rows(block.get_held_out().fold):
-            part = take_rows_of(block, rows)
+            part = take_block_rows(block, rows)
             fold_weight[k] = len(part.target) if part.weight is None else part.weight.sum()
-            for answer, request in zip(answers, self.requests, strict=True):
-                answer[k] = request.evaluate(part).with_gram()
-        return FoldSums(tuple(FoldStatistics(tuple(answer), fold_weight) for answer in answers))
+            for result, request in zip(results, self.requests, strict=True):
+                result[k] = request.evaluate(part).with_gram()
+        return FoldSums(tuple(FoldStatistics(tuple(result), fold_weight) for result in results))
 
 
 # -- scores ---------------------------------------------------------------------------------------
 
 
 class Metric:
-    """A score that is a function of weighted sums over rows; greater is better.
+    """A score computed from weighted sums over rows, where greater is better.
 
-    By default, it is the weighted mean of a single value of each row. The sums are compiled, as
-    those of fits are, so that the chosen model does not depend on the type of the CPU.
+    By default, the score is the weighted mean of one value per row. As in training, the sums are
+    computed by compiled kernels, so the selected model does not depend on the type of CPU.
     """
 
     __slots__ = ()
-    n_sums: ClassVar[int] = 2  # the last one is that of the weights
+    n_sums: ClassVar[int] = 2  # the last sum is always the total weight
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        """Return what is summed, for scores (n, m, K) of m models: shape (n, m), or (n, 1)."""
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        """Return the per-row values to sum, each of shape (n, m) or (n, 1).
+
+        `raw_prediction` has shape (n, m, K), for m models.
+        """
         raise NotImplementedError
 
-    def sums(self, scores: Array, target: NDArray[np.generic], weight: Array) -> Array:
+    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Array:
         """Compute the sums for each model, shape (m, n_sums)."""
         from dask_dml._matrix.kernels.moments import column_moments
 
         weight = np.require(weight, np.float64, ["C"])
-        values = (*self.values(scores, target), np.ones((len(weight), 1)))
+        values = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
         sums = [column_moments(each, weight)[0] for each in values]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
@@ -326,52 +332,54 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Accuracy(Metric):
-    """Share of rows whose class is predicted correctly."""
+    """Fraction of samples that are classified correctly."""
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        is_binary = scores.shape[2] == 1
-        predicted = scores[..., 0] > 0.0 if is_binary else scores.argmax(axis=2)
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        is_binary = raw_prediction.shape[2] == 1
+        predicted = raw_prediction[..., 0] > 0.0 if is_binary else raw_prediction.argmax(axis=2)
         return ((predicted == target[:, None]).astype(np.float64),)
 
 
 @dataclass(frozen=True, slots=True)
 class NegativeLogLoss(Metric):
-    """Minus the mean log loss."""
+    """Negative mean log loss."""
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        losses = np.minimum(_evaluate_log_loss(scores, target).loss, _LARGEST_LOG_LOSS)
-        return (-losses.reshape(scores.shape[:2]),)
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        losses = np.minimum(_evaluate_log_loss(raw_prediction, target).loss, _MAX_LOG_LOSS)
+        return (-losses.reshape(raw_prediction.shape[:2]),)
 
 
 @dataclass(frozen=True, slots=True)
 class NegativeBrierScore(Metric):
-    """Minus the mean squared error of the class probabilities, summed over the classes.
+    """Negative mean squared error of the class probabilities, summed over the classes.
 
-    With two classes, only the probability of the second one counts.
+    For binary targets, only the probability of the positive class is used.
     """
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        miss = (_evaluate_log_loss(scores, target).residual ** 2).sum(axis=1)
-        return (-miss.reshape(scores.shape[:2]),)
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        squared_error = (_evaluate_log_loss(raw_prediction, target).gradient ** 2).sum(axis=1)
+        return (-squared_error.reshape(raw_prediction.shape[:2]),)
 
 
-def _evaluate_log_loss(scores: Array, target: NDArray[np.generic]) -> LossTerms:
-    """Evaluate the log loss of each row and model; models vary fastest."""
-    from dask_dml._loss.kernels import row_terms
+def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> LossTerms:
+    """Evaluate the log loss for each row and model, flattened with the model varying fastest."""
+    from dask_dml._loss.kernels import make_loss_evaluator
 
-    n_models, n_outputs = scores.shape[1:]
+    n_models, n_outputs = raw_prediction.shape[1:]
     loss = LogisticLoss() if n_outputs == 1 else MultinomialLoss(n_outputs)
-    return row_terms(loss)(scores.reshape(-1, n_outputs), np.repeat(target, n_models), 1)
+    return make_loss_evaluator(loss)(
+        raw_prediction.reshape(-1, n_outputs), np.repeat(target, n_models), 1
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class F1(Metric):
-    """Harmonic mean of precision and recall of the second of two classes."""
+    """Harmonic mean of precision and recall for the positive class of a binary target."""
 
     n_sums = 4
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        predicted, positive = scores[..., 0] > 0.0, target[:, None] == 1
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        predicted, positive = raw_prediction[..., 0] > 0.0, target[:, None] == 1
         values = predicted & positive, predicted, positive
         return tuple(each.astype(np.float64) for each in values)
 
@@ -383,37 +391,38 @@ class F1(Metric):
 
 @dataclass(frozen=True, slots=True)
 class NegativeSquaredError(Metric):
-    """Minus the weighted sum of squared errors, over the sum of the weights or ``n_rows``."""
+    """Negative weighted sum of squared errors, divided by ``n_rows`` or else the total weight."""
 
     n_rows: int | None = None
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        return (-((scores[..., 0] - target.astype(np.float64)[:, None]) ** 2),)
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        return (-((raw_prediction[..., 0] - target.astype(np.float64)[:, None]) ** 2),)
 
     def value(self, sums: Any) -> Array:
         return np.asarray(sums[..., 0] / (self.n_rows or sums[..., 1]))
 
 
 @dataclass(frozen=True, slots=True)
-class Determination(Metric):
+class R2Score(Metric):
     """Coefficient of determination, R2.
 
-    `center` is a number near the target's mean, so that the target's variance keeps its digits.
+    `center` is a value close to the target's mean. It is subtracted to avoid cancellation when
+    computing the target's variance.
     """
 
     center: float
     n_sums = 4
 
-    def values(self, scores: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
         y = target.astype(np.float64)[:, None]
-        away = y - self.center
-        return (scores[..., 0] - y) ** 2, away, away * away
+        centred = y - self.center
+        return (raw_prediction[..., 0] - y) ** 2, centred, centred * centred
 
     def value(self, sums: Any) -> Array:
         # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
         residual, first, second, weight = np.moveaxis(sums, -1, 0)
         total = second - first**2 / weight
-        total = np.where(total > _CONSTANT_SHARE * second, total, 0.0)
+        total = np.where(total > _CONSTANT_TOL * second, total, 0.0)
         with np.errstate(divide="ignore", invalid="ignore"):
             ratio = 1.0 - residual / total
         return np.where(total > 0.0, ratio, np.where(residual > 0.0, 0.0, 1.0))
@@ -421,10 +430,10 @@ class Determination(Metric):
 
 @dataclass(frozen=True, slots=True)
 class ScoredRows(SumRecord):
-    """Scores of held-out rows, in the order of the blocks."""
+    """The raw predictions of the validation rows, in block order."""
 
-    # Fold, encoded target, weight, and the outputs of each of the fold's models, shape
-    # (n, 3 + n_models * K).
+    # The columns are the fold, the encoded target, the sample weight, and then the raw predictions
+    # of each of that fold's models. The shape is (n, 3 + n_models * K).
     table: Array
 
     def __add__(self, other: Self) -> Self:
@@ -432,33 +441,36 @@ class ScoredRows(SumRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class Area(Metric):
-    """The area under a curve. It has no sums, as it depends on the order of all rows' scores."""
+class AreaUnderCurve(Metric):
+    """The area under a curve, which depends on ranking all rows and cannot be built from sums."""
 
-    name: str  # the function of `sklearn.metrics`
+    name: str  # name of the function in `sklearn.metrics`
 
     def value(self, sums: Any) -> Array:
         """Compute the areas from `ScoredRows`, shape (n_folds, n_models)."""
-        # Late, since it takes as long to import as all linear models.
+        # This import is deferred because it takes as long as importing all the linear models.
         area, table = getattr(import_module("sklearn.metrics"), self.name), sums.table
         areas = []
         for k in np.unique(table[:, 0]):
-            _, is_positive, weight, *scores = table[table[:, 0] == k].T
-            areas.append([area(is_positive > 0.0, each, sample_weight=weight) for each in scores])
+            _, is_positive, weight, *raw_prediction = table[table[:, 0] == k].T
+            areas.append(
+                [area(is_positive > 0.0, each, sample_weight=weight) for each in raw_prediction]
+            )
         return np.array(areas)
 
 
 @dataclass(frozen=True, slots=True)
-class HeldOutRequest(EncodedQuery[Any]):
-    """Asks every block for a metric's sums over held-out rows, by the models of their fold.
+class ValidationRequest(EncodedQuery[Any]):
+    """Query that scores each fold's models on that fold's validation rows.
 
-    Sums have shape (n_folds, n_models, n_sums). An `Area` needs the `ScoredRows` themselves. So
-    does None, for any other metric. Folds beyond those of ``theta`` are left out.
+    The result holds the metric's sums, shape (n_folds, n_models, n_sums). If `metric` is an
+    `AreaUnderCurve`, or None because the caller computes the score itself, the result is a
+    `ScoredRows` instead. Folds that have no models in ``theta`` are skipped.
     """
 
     metric: Metric | None
-    # Coefficients of centred columns, and the intercept last if there is one, shape (n_folds,
-    # n_models, K, q).
+    # Coefficients of the centred features, followed by the intercept if there is one, shape
+    # (n_folds, n_models, K, q).
     theta: Array
     center: Array  # shape (p,)
 
@@ -466,7 +478,7 @@ class HeldOutRequest(EncodedQuery[Any]):
 
     @property
     def is_bulky(self) -> bool:  # type: ignore[override]
-        return self.metric is None or isinstance(self.metric, Area)
+        return self.metric is None or isinstance(self.metric, AreaUnderCurve)
 
     @property
     def is_aggregate(self) -> bool:  # type: ignore[override]
@@ -482,35 +494,38 @@ class HeldOutRequest(EncodedQuery[Any]):
             for k, rows in fold_rows(fold):
                 if k >= n_folds:
                     continue
-                numbers, models = np.arange(len(fold))[rows], self.theta[k].reshape(-1, n_terms)
-                for own, found in score_blocks(block.X[rows], models, self.center):
-                    scores = found.reshape(-1, n_models, n_outputs)
-                    target, weight_k = block.target[numbers[own]], weight[numbers[own]]
-                    if self.metric is None or isinstance(self.metric, Area):
-                        known = np.full(len(target), k), target, weight_k
-                        tables.append(np.column_stack([*known, scores.reshape(len(target), -1)]))
+                indices, models = np.arange(len(fold))[rows], self.theta[k].reshape(-1, n_terms)
+                for span, flat_prediction in score_blocks(block.X[rows], models, self.center):
+                    raw_prediction = flat_prediction.reshape(-1, n_models, n_outputs)
+                    target, weight_k = block.target[indices[span]], weight[indices[span]]
+                    if self.metric is None or isinstance(self.metric, AreaUnderCurve):
+                        row_columns = np.full(len(target), k), target, weight_k
+                        tables.append(
+                            np.column_stack([*row_columns, raw_prediction.reshape(len(target), -1)])
+                        )
                     else:
-                        sums[k] += self.metric.sums(scores, target, weight_k)
+                        sums[k] += self.metric.sums(raw_prediction, target, weight_k)
         return ScoredRows(np.concatenate(tables)) if self.is_bulky else sums
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveOneOutRequest(EncodedQuery[Array]):
-    r"""Asks every block for a metric's sums in leave-one-out cross-validation of ridge regression.
+    r"""Query for a metric's sums under leave-one-out cross-validation of ridge regression.
 
-    This needs no further fits. If row i is left out, its residual r becomes :math:`r / (1 - h)`,
-    with the leverage :math:`h = s x^T (X^T S X + \alpha I)^{-1} x` (the PRESS statistic of Allen
-    1974; Golub, Heath & Wahba 1979). The eigenvectors of the matrix serve all :math:`\alpha`.
-    Sums have shape (1, n_models, n_sums).
+    No refitting is needed. Leaving out a row turns its residual r into :math:`r / (1 - h)`,
+    where :math:`h = s x^T (X^T S X + \alpha I)^{-1} x` is its leverage (the PRESS statistic of
+    Allen 1974; Golub, Heath & Wahba 1979). One eigendecomposition is reused for every
+    :math:`\alpha`. The sums have shape (1, n_models, n_sums).
     """
 
     metric: Metric
-    center: Array  # means of the columns, or zeros without an intercept, shape (p,)
-    basis: Array  # eigenvectors of the centred columns' Gram matrix, shape (p, p)
-    inverse: Array  # eigenvalues of the inverse matrix, for each penalty, shape (n_models, p)
-    coefficients: Array  # coefficients in the basis, shape (n_models, p)
-    intercepts: Array  # intercepts of centred columns, shape (n_models,)
-    # Share of the intercept in the leverage of a row of weight 1; 0 without an intercept.
+    center: Array  # feature means, or zeros if there is no intercept, shape (p,)
+    basis: Array  # eigenvectors of the centred features' Gram matrix, shape (p, p)
+    inverse: Array  # eigenvalues of the inverse penalised Gram matrix, shape (n_models, p)
+    coefficients: Array  # coefficients in the eigenbasis, shape (n_models, p)
+    intercepts: Array  # intercepts for the centred features, shape (n_models,)
+    # The intercept's contribution to the leverage of a row with weight 1, or 0 if there is no
+    # intercept.
     least_leverage: float
 
     what = _SCORING
@@ -527,7 +542,7 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     def predict_left_out(
         self, X: BlockMatrix, target: Array, weight: Array
     ) -> Iterator[tuple[slice, Array]]:
-        """Yield rows, and their predictions (m, n_models) by models fitted without them."""
+        """Yield slices of m rows and their leave-one-out predictions, shape (m, n_models)."""
         start = 0
         with single_threaded_blas(), np.errstate(divide="ignore", over="ignore"):
             for design in design_blocks(X, X.shape[1], self.center):

@@ -1,4 +1,4 @@
-"""Stochastic gradient descent on the rows of one block, from parameters that all blocks share."""
+"""Local SGD: each block starts from the shared parameters and takes steps on its own rows."""
 
 from __future__ import annotations
 
@@ -19,30 +19,33 @@ from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
 
 @dataclass(frozen=True, slots=True)
 class StepSums(SumRecord):
-    """Results of the steps on one block, times its rows, or the sums over several blocks."""
+    """A block's SGD results multiplied by its row count, so that sums give weighted averages."""
 
     n_rows: int
     state: Array  # shape (S, K, p + 1)
-    # Mean loss of the rows, each before its step; that of the held out rows if there are any.
+    # Mean training loss, measured on each sample just before its step. If there is a validation
+    # set, this is the mean validation loss instead.
     losses: Array  # shape (K,)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StepRequest(EncodedQuery[StepSums]):
-    """Asks every block to take steps on some of its rows."""
+    """Query that makes every block take SGD steps on some of its rows."""
 
     rule: StepRule
-    # Weights of the rows outside and inside the class of each output. Shape (K, 2).
+    # Weights of each output's negative and positive class, shape (K, 2).
     class_weight: Array
     seed: int
     is_shuffled: bool
-    held_out_share: float  # share of the rows whose losses are watched, and that take no steps
-    # The first table has the parameters: a row for each output, and the intercepts last. Others
-    # follow if the rule needs them: sums of parameters over the averaged steps, the L1 penalty that
-    # was applied, and the last step (momentum). Shape (S, K, p + 1).
+    validation_fraction: (
+        float  # fraction of the rows that are set aside to compute the validation loss
+    )
+    # The SGD state has shape (S, K, p + 1). `state[0]` holds the parameters, with one row per
+    # output and the intercept last. If the rule needs them, it is followed by the running sum for
+    # averaged SGD, the cumulative L1 penalty applied so far, and the previous step (for momentum).
     state: Array
-    # Numbers of the first step and of the one after the last, counted over all blocks. The size of
-    # a step depends on its number.
+    # This request covers the step numbers from `start` up to but excluding `stop`, counted over all
+    # blocks. The learning rate depends on the step number.
     start: float = 1.0
     stop: float = 1.0
     epoch: int = 0
@@ -50,7 +53,7 @@ class StepRequest(EncodedQuery[StepSums]):
     first: int = 0
     stride: int = 1
 
-    what = "a step for each row"
+    what = "one step per sample"
     is_aggregate = True
 
     @property
@@ -58,37 +61,37 @@ class StepRequest(EncodedQuery[StepSums]):
         return 1.0 / self.stride
 
     def evaluate(self, block: EncodedBlock) -> StepSums:
-        """Take the steps of one block."""
+        """Run SGD on one block."""
         n_rows = len(block.target)
-        order, held_out = self._order(n_rows)
+        order, validation = self._order(n_rows)
         state = self.state.copy()
         losses = self._run(self.rule, block, order, state)
-        if self.held_out_share:
-            at_rest = self.rule._replace(
+        if self.validation_fraction:
+            no_update_rule = self.rule._replace(
                 schedule=CONSTANT, eta=0.0, absolute=0.0, momentum=0.0, average_from=0.0
             )
-            losses = self._run(at_rest, block, held_out, state[:1])
+            losses = self._run(no_update_rule, block, validation, state[:1])
         return StepSums(n_rows, n_rows * state, n_rows * losses)
 
     def _order(self, n_rows: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the rows to train on, in their order, and those that are held out."""
+        """Return the indices of the training rows, in visiting order, and the validation rows."""
         rows = np.arange(self.first, n_rows, self.stride)
-        held_out = rows[:0]
-        if self.held_out_share:
+        validation = rows[:0]
+        if self.validation_fraction:
             draws = np.random.default_rng(self.seed).permutation(n_rows)
-            is_held_out = draws < self.held_out_share * n_rows
-            held_out, rows = np.flatnonzero(is_held_out), rows[~is_held_out[rows]]
+            is_validation = draws < self.validation_fraction * n_rows
+            validation, rows = np.flatnonzero(is_validation), rows[~is_validation[rows]]
         if self.is_shuffled:
             rows = np.random.default_rng((self.seed, self.epoch, self.first)).permutation(rows)
-        return rows, held_out
+        return rows, validation
 
     def _run(
         self, rule: StepRule, block: EncodedBlock, order: NDArray[np.int64], state: Array
     ) -> Array:
-        """Change `state` by a step for each row, and return their mean losses."""
+        """Run SGD over the rows in `order`, updating `state` in place; return the mean losses."""
         from dask_dml.linear_model._kernels.steps import stepper
 
-        data, indices, indptr = _plain_rows(block.X)
+        data, indices, indptr = _to_kernel_arrays(block.X)
         target = block.target[order].astype(np.float64)
         weight = np.empty(0) if block.weight is None else block.weight
         clock = (
@@ -102,8 +105,8 @@ class StepRequest(EncodedQuery[StepSums]):
         return losses / max(len(order), 1)
 
 
-def _plain_rows(X: Any) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
-    """Return values, columns and row pointers; the last two are empty for dense rows."""
+def _to_kernel_arrays(X: Any) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
+    """Return the CSR arrays (data, indices, indptr); the last two are empty for dense input."""
     if isinstance(X, np.ndarray):
         values = np.ascontiguousarray(X, np.float32 if X.dtype == np.float32 else np.float64)
         return values.reshape(-1), np.empty(0, np.int32), np.empty(0, np.int32)

@@ -1,11 +1,14 @@
 """The objective that a solver minimises, in centred and scaled coordinates.
 
-Three kinds of coordinates describe the same model:
+The same model is represented in three coordinate systems:
 
-- people see coefficients and intercept of the columns as given;
-- blocks use coefficients of centred columns, `theta`;
-- solvers use a flat vector, the *point*: `theta` scaled so that the Hessian's diagonal is near one,
-  whatever the units of the columns.
+- users see the coefficients and intercept of the original features;
+- blocks use `theta`, the coefficients of the centred features;
+- solvers use a flat vector called the *point*. It is `theta` scaled so that the diagonal of the
+  Hessian is close to one, regardless of the units of the features.
+
+Shapes use p for the number of features, K for the number of outputs, q for the number of *terms*
+per output (coefficients plus intercept), and d = K * q for the length of a point.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.linalg import helmert
 
-from dask_dml._engine.data_summary import Survey
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import ElasticNetPenalty, HuberLoss, Loss
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics
@@ -25,62 +28,69 @@ from dask_dml.linear_model._objective.request import Ask, Preconditioner, Reques
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The objective at one point."""
+    """The value and derivatives of the objective at one point."""
 
     value: float
     gradient: Array  # shape (d,)
-    # For all coordinates, or for those of the terms that were asked for, shape (d, d).
+    # The Hessian has shape (d, d), or is smaller if `Ask.terms` restricted it to some terms.
     hessian: Array | None
-    # Gradient times the inverse of the preconditioner, if that was asked for, shape (d,).
+    # The gradient multiplied by the inverse of the preconditioner, if requested, shape (d,).
     preconditioned: Array | None = None
 
 
 @dataclass(frozen=True)
 class Problem:
-    """The objective ``multiplier * sum_i s_i loss(z_i, y_i) + penalty(w)`` over all rows i."""
+    """The objective ``multiplier * sum_i s_i loss(z_i, y_i) + penalty(w)``.
+
+    The sum runs over all samples, with sample weights s_i and raw predictions z_i.
+    """
 
     loss: Loss
     penalty: ElasticNetPenalty
-    multiplier: float  # factor on the sum of losses, such as C of a logistic regression
-    survey: Survey  # survey of all blocks
-    fit_intercept: bool  # Whether there is an intercept. Without one, columns are not centred.
-    # Scale all columns alike, so that a point of least norm has coefficients of least norm. With
-    # fewer rows than columns and a smooth penalty this is done anyway: gradients then stay in the
-    # span of the rows, where the Hessian is much better conditioned.
+    multiplier: float  # factor applied to the summed loss, such as C in logistic regression
+    summary: DataSummary  # data summary of all blocks
+    fit_intercept: bool  # without an intercept, the features are not centred
+    # If True, all features get the same scale, so that the minimum-norm point corresponds to the
+    # minimum-norm coefficients. This scaling is always used when there are fewer samples than
+    # features and the penalty is smooth, because it keeps the gradients in the row space of X,
+    # where the Hessian is much better conditioned.
     isotropic: bool = False
-    # The penalty has a term ``intercept_strength / 2 * intercept^2``. If it is not 0, columns are
-    # not centred.
+    # Adds ``intercept_strength / 2 * intercept^2`` to the penalty. If this is non-zero, the
+    # features are not centred.
     intercept_strength: float = 0.0
     center: Array = field(init=False, repr=False)
     scale: Array = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        n_columns = len(self.survey.moment1)
-        is_wide = self.survey.n_rows < n_columns
+        n_columns = len(self.summary.moment1)
+        is_wide = self.summary.n_rows < n_columns
         is_isotropic = self.isotropic or (is_wide and self.penalty.is_smooth)
         center = np.zeros(n_columns)
-        spread = self.survey.moment2.copy()
+        spread = self.summary.moment2.copy()
         if self.fit_intercept:
-            mean, variance = self.survey.mean, self.survey.variance
-            # Centring takes time. It gains accuracy only if a mean is larger than the spread, and
-            # least-norm solutions need it. It must not depend on the penalty: sums over rows are
-            # used with several penalties.
+            mean, variance = self.summary.mean, self.summary.variance
+            # Centring costs time, so it is only done if it improves accuracy (some feature's mean
+            # exceeds its standard deviation) or a minimum-norm solution requires it. The decision
+            # must not depend on the penalty on the coefficients, because the same sums over rows
+            # are reused for several penalties.
             needed = self.isotropic or is_wide or bool(np.any(mean**2 > variance))
             needed = needed and self.intercept_strength == 0.0
             center = mean if needed else center
-            spread = variance * self.survey.weight
+            spread = variance * self.summary.weight
         if is_isotropic:
             spread[:] = spread.mean()
-        steepness = self.multiplier * self.typical_curvature
+        steepness = self.multiplier * self.typical_hessian
         diagonal = steepness * spread + self.penalty.strength
         if self.fit_intercept:
-            diagonal = np.append(diagonal, steepness * self.survey.weight + self.intercept_strength)
+            diagonal = np.append(
+                diagonal, steepness * self.summary.weight + self.intercept_strength
+            )
         object.__setattr__(self, "center", center)
         object.__setattr__(self, "scale", np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0)))
 
     @property
     def n_terms(self) -> int:
-        """Number q of coefficients of each output, with the intercept."""
+        """The number q of coefficients per output, including the intercept."""
         return len(self.scale)
 
     @property
@@ -89,21 +99,21 @@ class Problem:
         return self.loss.n_outputs * self.n_terms
 
     @property
-    def values_a_row(self) -> int:
-        """Largest number of values of a row that sums visit, with that of the intercept."""
-        return self.survey.longest_row + 1 if self.survey.longest_row else self.n_terms
+    def max_values_per_row(self) -> int:
+        """The maximum number of stored values in a row, counting one for the intercept."""
+        return self.summary.longest_row + 1 if self.summary.longest_row else self.n_terms
 
     @property
     def _target_mean(self) -> Array:
-        survey = self.survey
-        if len(survey.classes):
-            return survey.class_weight / survey.weight
-        return np.array([survey.target_moment1 / survey.weight])
+        summary = self.summary
+        if len(summary.classes):
+            return summary.class_weight / summary.weight
+        return np.array([summary.target_moment1 / summary.weight])
 
     @property
-    def typical_curvature(self) -> float:
-        """See `Loss.typical_curvature`."""
-        return self.loss.typical_curvature(self._target_mean)
+    def typical_hessian(self) -> float:
+        """See `Loss.typical_hessian`."""
+        return self.loss.typical_hessian(self._target_mean)
 
     def _theta(self, point: Array) -> Array:
         return point.reshape(self.loss.n_outputs, self.n_terms) / self.scale
@@ -112,12 +122,12 @@ class Problem:
         return theta[:, :-1] if self.fit_intercept else theta
 
     def start(self) -> Array:
-        """Return the point of the best model without features."""
+        """Return the point of the best intercept-only model."""
         theta = np.zeros((self.loss.n_outputs, self.n_terms))
         if self.fit_intercept:
             with np.errstate(divide="ignore"):
                 constant = self.loss.best_constant(self._target_mean)
-            theta[:, -1] = np.clip(constant, -30.0, 30.0) if len(self.survey.classes) else constant
+            theta[:, -1] = np.clip(constant, -30.0, 30.0) if len(self.summary.classes) else constant
         return (theta * self.scale).ravel()
 
     def point(self, coef: Array, intercept: Array) -> Array:
@@ -128,9 +138,10 @@ class Problem:
         return np.ascontiguousarray(self.remove_shifts(theta) * self.scale).ravel()
 
     def remove_shifts(self, theta: Array) -> Array:
-        """Remove equal shifts of all outputs from coefficients (..., K, q).
+        """Subtract the mean over the outputs from coefficients of shape (..., K, q).
 
-        They do not change the value of a shift-invariant loss, but raise the penalty.
+        A shift common to all outputs leaves a shift-invariant loss unchanged but increases the
+        penalty. For other losses, the coefficients are returned as they are.
         """
         if not self.loss.shift_invariant:
             return theta
@@ -140,7 +151,7 @@ class Problem:
         return theta
 
     def coefficients(self, point: Array) -> tuple[Array, Array]:
-        """Convert a point to coefficients (K, p) and intercepts (K,) of the columns as given."""
+        """Convert a point to coefficients (K, p) and intercepts (K,) of the original features."""
         theta = self._theta(point)
         coef = self._penalised(theta).copy()
         if not self.fit_intercept:
@@ -148,12 +159,14 @@ class Problem:
         return coef, theta[:, -1] - (coef * self.center).sum(axis=1)
 
     def request(self, ask: Ask) -> Request:
-        """Build the request to all blocks that answers a solver."""
-        point, order, share, gram_share, terms, gram_dtype, there, draw = ask
+        """Build the query that computes the evaluation a solver asked for."""
+        point, order, share, gram_share, terms, gram_dtype, preconditioner_point, draw = ask
         columns = None if terms is None else terms[terms < len(self.center)]
         preconditioner = None
-        if there is not None:
-            preconditioner = Preconditioner(self._theta(there), self.multiplier, self._strengths)
+        if preconditioner_point is not None:
+            preconditioner = Preconditioner(
+                self._theta(preconditioner_point), self.multiplier, self._strengths
+            )
         rows = order, share, gram_share, columns, gram_dtype, preconditioner, draw
         return Request(self.loss, self._theta(point), self.center, *rows, ask.description)
 
@@ -166,7 +179,7 @@ class Problem:
         return strengths
 
     def losses(self, statistics: Statistics) -> Evaluation:
-        """Compute the losses alone, without the penalty, from the sums over some blocks."""
+        """Evaluate the loss term only, without the penalty, from the sums over some blocks."""
         gradient = (self.multiplier * statistics.gradient / self.scale).ravel()
         hessian = None
         if statistics.gram is not None:
@@ -192,7 +205,7 @@ class Problem:
             hessian = self._hessian(statistics.gram, terms)
         preconditioned = None
         if statistics.preconditioned is not None:
-            # Outputs were preconditioned one by one, which may have shifted them.
+            # Each output was preconditioned separately, which can introduce a common shift.
             preconditioned = (self.remove_shifts(statistics.preconditioned) * self.scale).ravel()
         return Evaluation(value, gradient.ravel(), hessian, preconditioned)
 
@@ -201,32 +214,33 @@ class Problem:
         n_outputs, n_terms = self.loss.n_outputs, len(scale)
         hessian = (self.multiplier * gram).reshape(n_outputs, n_terms, n_outputs, n_terms)
         diagonal = self._strengths if terms is None else self._strengths[terms]
-        outputs, every = np.arange(n_outputs), np.arange(n_terms)
-        hessian[outputs[:, None], every, outputs[:, None], every] += diagonal
+        outputs, indices = np.arange(n_outputs), np.arange(n_terms)
+        hessian[outputs[:, None], indices, outputs[:, None], indices] += diagonal
         hessian /= scale[:, None, None]
         hessian /= scale
         if self.loss.shift_invariant:
-            # Equal shifts of all outputs do not change the loss, and points and gradients have no
-            # such part. A curvature of one along shifts keeps solutions free of them too. Absolute
-            # values in the penalty are an exception: they do depend on shifts.
-            free = every[self._n_fixed :]
+            # Shifting all outputs equally does not change the loss, and points and gradients have
+            # no component in that direction. Giving the Hessian a curvature of one along it keeps
+            # Newton steps free of that component too. Coefficients with an L1 penalty are excluded,
+            # because that penalty does depend on the shift.
+            free = indices[self._n_fixed :]
             hessian[:, free, :, free] += 1.0 / n_outputs
         return hessian.reshape((n_outputs * n_terms,) * 2)
 
     @property
     def _n_fixed(self) -> int:
-        """Number of leading coefficients whose shifts must be kept: those with absolute values."""
+        """The number of leading coefficients that must not be shifted, due to an L1 penalty."""
         return len(self.center) if self.penalty.absolute else 0
 
     @property
-    def curvature(self) -> Array:
-        """Upper bounds of the diagonal of the losses' Hessian, shape (d,)."""
-        steepness = self.multiplier * self.loss.curvature_bound * self.survey.weight
+    def hessian_diagonal_bound(self) -> Array:
+        """Upper bounds on the diagonal of the loss term's Hessian, shape (d,)."""
+        steepness = self.multiplier * self.loss.hessian_bound * self.summary.weight
         return np.tile(steepness * self.row_extent**2, self.loss.n_outputs)
 
     @property
     def absolute_weights(self) -> Array:
-        """Weights of the coordinates' absolute values in the penalty, shape (d,)."""
+        """The weight of each coordinate in the L1 penalty, shape (d,)."""
         weights = self.penalty.absolute / self.scale
         if self.fit_intercept:
             weights[-1] = 0.0
@@ -234,7 +248,7 @@ class Problem:
 
     @property
     def weights_below_zero(self) -> Array:
-        """Weights of the absolute values of negative coordinates, shape (d,); inf forbids them."""
+        """The L1 weights for negative coordinates, shape (d,); inf enforces non-negativity."""
         weights = self.absolute_weights
         if self.penalty.is_positive:
             weights.reshape(-1, self.n_terms)[:, : len(self.center)] = np.inf
@@ -242,53 +256,54 @@ class Problem:
 
     @property
     def row_extent(self) -> Array:
-        """Upper bounds of the absolute entries of a row, in the scale of points, shape (q,)."""
-        bound = np.maximum(self.survey.upper - self.center, self.center - self.survey.lower)
+        """Upper bounds on the absolute centred feature values, in solver scaling, shape (q,)."""
+        bound = np.maximum(self.summary.upper - self.center, self.center - self.summary.lower)
         if self.fit_intercept:
             bound = np.append(bound, 1.0)
         return bound / self.scale
 
     @property
     def implied_extent(self) -> Array:
-        """Absolute entries of a row that are not stored, in the scale of points, shape (q,)."""
+        """Magnitudes of sparse data's implicit zeros after centring and scaling, shape (q,)."""
         implied = np.zeros(self.n_terms)
-        if self.survey.longest_row:
+        if self.summary.longest_row:
             implied[: len(self.center)] = np.abs(self.center)
         return implied / self.scale
 
     @property
     def offsets(self) -> Array | None:
-        """Means of the columns in units of the intercept's coordinate, shape (p,).
+        """The feature means, in units of the intercept's coordinate, shape (p,).
 
-        None if the columns are centred already, or if there is no free intercept to absorb them.
+        None if the features are already centred, or if there is no unpenalised intercept to absorb
+        the means.
         """
         if not self.fit_intercept or self.intercept_strength or self.center.any():
             return None
-        return np.asarray(self.survey.mean * self.scale[-1] / self.scale[:-1])
+        return np.asarray(self.summary.mean * self.scale[-1] / self.scale[:-1])
 
     @property
     def smoothness(self) -> float:
-        """Upper bound of the Hessian's eigenvalues from its trace; inf if the loss has none."""
-        if not np.isfinite(self.loss.curvature_bound):
+        """An upper bound on the Hessian's eigenvalues, from its trace; inf if it is unbounded."""
+        if not np.isfinite(self.loss.hessian_bound):
             return np.inf
-        survey, center, scale = self.survey, self.center, self.scale
-        shifted = survey.weight * center**2
-        square = survey.moment2 - 2.0 * center * survey.moment1 + shifted
-        # The second term makes up for rounding errors of the subtraction.
-        square = np.maximum(square, 0.0) + 1e-10 * (survey.moment2 + shifted)
+        summary, center, scale = self.summary, self.center, self.scale
+        shifted = summary.weight * center**2
+        square = summary.moment2 - 2.0 * center * summary.moment1 + shifted
+        # The second term is a margin for the rounding error of the subtraction above.
+        square = np.maximum(square, 0.0) + 1e-10 * (summary.moment2 + shifted)
         if self.fit_intercept:
-            square = np.append(square, survey.weight)
+            square = np.append(square, summary.weight)
         trace = float(np.sum(square / scale**2))
-        return self.multiplier * self.loss.curvature_bound * trace + float(self.convexity.max())
+        return self.multiplier * self.loss.hessian_bound * trace + float(self.convexity.max())
 
     @property
     def convexity(self) -> Array:
-        """Diagonal matrix that is a lower bound of the Hessian, shape (d,)."""
+        """The diagonal of a diagonal matrix that bounds the Hessian from below, shape (d,)."""
         return np.tile(self._strengths / self.scale**2, self.loss.n_outputs)
 
     @property
     def norm_weights(self) -> Array:
-        """Factors from coordinates to coefficients, and 0 for intercepts, shape (d,)."""
+        """Factors that convert coordinates to coefficients, with 0 for intercepts, shape (d,)."""
         weights = 1.0 / self.scale
         if self.fit_intercept:
             weights[-1] = 0.0
@@ -296,9 +311,9 @@ class Problem:
 
     @property
     def free_directions(self) -> Array:
-        """Orthonormal directions of unpenalised intercepts, shape (f, d).
+        """An orthonormal basis for the f directions of the unpenalised intercepts, shape (f, d).
 
-        Directions along which the objective is constant are left out.
+        Directions along which the objective is constant are omitted.
         """
         n_outputs, n_terms = self.loss.n_outputs, self.n_terms
         if not self.fit_intercept or self.intercept_strength > 0.0:
@@ -313,12 +328,13 @@ class Problem:
 class WidthProblem(Problem):
     """A problem whose last coordinate is the width of its loss.
 
-    A loss ``width * h((z - y) / width)`` is convex in scores and width together. An extra column,
-    which the loss computes (`LossTerms.width_column`), gives the derivatives by the width.
+    A loss ``width * h((z - y) / width)`` is jointly convex in the raw prediction z and the width.
+    The derivatives with respect to the width come from an extra feature column that the loss
+    computes (`LossTerms.width_column`).
     """
 
-    loss: HuberLoss  # its width is the starting value
-    price: float = 0.0  # the objective has a term ``price * width``
+    loss: HuberLoss  # `loss.width` is the initial value of the width
+    width_penalty: float = 0.0  # adds ``width_penalty * width`` to the objective
 
     @property
     def n_coordinates(self) -> int:
@@ -352,9 +368,9 @@ class WidthProblem(Problem):
             gram=None if gram is None else gram[:-1, :-1],
         )
         inner = super().evaluation(point[:-1], rest, terms)
-        # The derivative of width * h(u) by the width is h(u) - u h'(u).
-        slope = factor * (statistics.loss / width + statistics.gradient[0, -1]) + self.price
-        value = inner.value + self.price * width
+        # The derivative of width * h(u) with respect to the width is h(u) - u h'(u).
+        slope = factor * (statistics.loss / width + statistics.gradient[0, -1]) + self.width_penalty
+        value = inner.value + self.width_penalty * width
         gradient = np.append(inner.gradient, slope)
         if gram is None or inner.hessian is None:
             return Evaluation(value, gradient, None)

@@ -1,13 +1,13 @@
-"""Queries of linear models besides `Request`, and the losses of requests for inference.
+"""Additional queries for linear models, and the pseudo-losses used for statistical inference.
 
-The survey may bring a sample of the rows, and moments: means and scatter of columns and target.
-From moments follow the squared loss, its gradient and its Hessian at any coefficients, without
-another pass. They are taken about the means, so that columns far from zero keep their digits, and
-added as in Chan, Golub & LeVeque (1983).
+The data summary can include a random subsample of the rows, and the moments (means and scatter
+matrix) of the features and target. The moments determine the squared loss, its gradient and its
+Hessian at any coefficients, without another pass over the data. They are computed about the means
+to preserve precision for features far from zero, and merged as in Chan, Golub & LeVeque (1983).
 
-Sums of separate blocks show which blocks disagree with the others. A trimmed mean (Yin et al. 2018)
-leaves out the blocks with the lowest and the highest values of each number, so that a few blocks
-with arbitrary values can move it only a little.
+Per-block sums reveal blocks that disagree with the rest. A coordinate-wise trimmed mean (Yin et al.
+2018) discards the blocks with the lowest and highest values, so a few blocks with arbitrary values
+have only a limited effect on the result.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from scipy.special import gammaln, xlogy
 
 from dask_dml._data.block_source import RawBlock
 from dask_dml._engine.data_summary import (
+    DataSummary,
+    DataSummaryQuery,
     EncodedBlock,
     EncodedQuery,
-    Survey,
-    SurveyQuery,
     aligned_weight,
 )
 from dask_dml._engine.query import Block, ShardResult, SumRecord, values_of
@@ -45,69 +45,72 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.request import Request
 
-# A block is centred on the mean of its first rows, so that one pass suffices.
+# Each block is centred on the mean of this many leading rows, so that its moments take only one
+# pass.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
-# Share of the rows that a trimmed mean leaves out at each end.
-_TRIMMED_SHARE = 0.25
-# A block disagrees if its gradient is this many times as far from the trimmed mean as usual. Among
-# four or more equal blocks, chance alone led to this in at most 3 of 2,000 simulated fits with two
-# coefficients, and in none with five.
-_FAR = 10.0
-_LEAST_BLOCKS = 4
-# Rows of weight 0 may have any score. Clipped, squares of their means do not overflow.
-_LARGEST_SCORE = 150.0
+# Fraction of the rows that the trimmed mean discards at each end.
+_TRIM_FRACTION = 0.25
+# A block disagrees if the distance of its gradient from the trimmed mean is more than this many
+# times the median distance. In simulations with four or more equal blocks, this happened by chance
+# in at most 3 of 2,000 fits with two coefficients, and never with five coefficients.
+_DISAGREEMENT_FACTOR = 10.0
+_MIN_BLOCKS = 4
+# Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
+# the squares of their predicted means from overflowing.
+_MAX_INFERENCE_RAW_PREDICTION = 150.0
 
 
-# -- the survey -----------------------------------------------------------------------------------
+# -- data summary ---------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Moments(SumRecord):
-    """Weighted moments of p columns, followed by T targets."""
+    """Weighted means and scatter matrix of p features followed by T targets."""
 
     n_rows: int
     weight: float  # sum of the weights
     mean: Array  # shape (p + T,)
-    # ``sum_i s_i (x_i - mean) (x_i - mean)^T``; entries between two targets are meaningless. Shape
-    # (p + T, p + T).
+    # The scatter matrix ``sum_i s_i (x_i - mean) (x_i - mean)^T``, shape (p + T, p + T). Entries
+    # that pair two different targets are meaningless.
     scatter: Array
     n_targets: int = 1
 
     def __add__(self, other: Self) -> Self:
         weight = self.weight + other.weight
-        share = other.weight / weight if weight > 0.0 else 0.0
-        apart = other.mean - self.mean
-        between = (self.weight * share) * (apart[:, None] * apart)
+        fraction = other.weight / weight if weight > 0.0 else 0.0
+        delta = other.mean - self.mean
+        between = (self.weight * fraction) * (delta[:, None] * delta)
         return replace(
             self,
             n_rows=self.n_rows + other.n_rows,
             weight=weight,
-            mean=self.mean + share * apart,
+            mean=self.mean + fraction * delta,
             scatter=(self.scatter + other.scatter) + between,
         )
 
     def select_target(self, number: int) -> Self:
-        """Keep the columns and one of the targets."""
+        """Return the moments of all features and a single target."""
         n_columns = len(self.mean) - self.n_targets
         kept = np.append(np.arange(n_columns), n_columns + number)
         scatter = self.scatter[np.ix_(kept, kept)]
         return replace(self, mean=self.mean[kept], scatter=scatter, n_targets=1)
 
     def statistics(self, request: Request) -> Statistics:
-        """Answer a request for the squared loss and all rows, as the blocks together would.
+        """Evaluate a squared-loss request on all rows from the moments, without reading any data.
 
-        There must be one target. The loss has an error of about 1e-16 times the sum of squares of
-        target and predictions: digits are lost where residuals are much smaller than both.
+        The moments must have a single target. The absolute error of the loss is about 1e-16 times
+        the sum of squares of the target and the predictions, so precision is lost when the
+        residuals are much smaller than both.
         """
         n_columns, n_terms = len(request.center), request.theta.shape[1]
         coef, constant = request.theta[0, :n_columns], request.theta[0, n_columns:].sum()
-        apart = self.mean[:-1] - request.center
-        mean_residual = float(coef @ apart + constant - self.mean[-1])
+        delta = self.mean[:-1] - request.center
+        mean_residual = float(coef @ delta + constant - self.mean[-1])
         along = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
         square = float(along[:-1] @ coef - along[-1])
-        # A column of ones has no scatter, and a mean of one.
-        mean = np.append(apart, np.ones(n_terms - n_columns))
+        # The intercept acts as a column of ones, which has mean one and no scatter.
+        mean = np.append(delta, np.ones(n_terms - n_columns))
         gradient = (self.weight * mean_residual) * mean
         gradient[:n_columns] += along[:-1]
         gram = None
@@ -133,34 +136,35 @@ def block_moments(X: BlockMatrix, target: NDArray[np.generic], weight: Array | N
         first = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
     if not len(first):
         return Moments(len(values), 0.0, np.zeros(size), np.zeros((size, size)), n_targets)
-    # With coefficients of 0 and targets of -1, the gradient is the sum of the columns.
+    # With zero coefficients and a target of -1, every residual is 1, so the gradient equals the
+    # column sums.
     ones = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), 1)
     center = block_statistics(ones, X[first], -np.ones(len(first)), None).gradient[0] / len(first)
     shifts = np.array([math.fsum(each[first]) / len(first) for each in targets])
-    products, of_ones = np.zeros((size, size)), np.zeros(size)
+    products, column_sums = np.zeros((size, size)), np.zeros(size)
     total = 0.0
     for number, (each, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
-        # The intercept centres the target without a copy of it.
+        # Using the shift as the intercept centres the target without copying it.
         theta = np.append(np.zeros(n_columns), shift)[None]
         request = Request(SquaredLoss(), theta, center, 2 if number == n_columns else 1)
         sums = block_statistics(request, X, each, weight)
         if sums.gram is not None:
             total = float(sums.gram[-1, -1])
             products[:n_columns, :n_columns] = sums.gram[:-1, :-1]
-            of_ones[:n_columns] = sums.gram[-1, :-1]
+            column_sums[:n_columns] = sums.gram[-1, :-1]
         products[number, :n_columns] = products[:n_columns, number] = -sums.gradient[0, :-1]
-        products[number, number], of_ones[number] = 2.0 * sums.loss, -sums.gradient[0, -1]
-    mean = of_ones / total
+        products[number, number], column_sums[number] = 2.0 * sums.loss, -sums.gradient[0, -1]
+    mean = column_sums / total
     scatter = products - total * (mean[:, None] * mean)
     return Moments(len(values), total, mean + np.append(center, shifts), scatter, n_targets)
 
 
 @dataclass(frozen=True)
-class LinearSurvey(Survey):
-    """A survey with what was asked for besides."""
+class LinearDataSummary(DataSummary):
+    """A data summary with an optional subsample of the rows and optional moments."""
 
     sample: tuple[RawBlock, ...] = ()  # rows drawn from each block, in block order
-    moments: Moments | None = None  # means and scatter of columns and target, for least squares
+    moments: Moments | None = None  # moments of the features and target, for least squares
 
     def __add__(self, other: Self) -> Self:
         moments = None
@@ -169,12 +173,12 @@ class LinearSurvey(Survey):
         return replace(super().__add__(other), sample=self.sample + other.sample, moments=moments)
 
     def split_targets(self) -> list[Self]:
-        surveys = super().split_targets()
+        summaries = super().split_targets()
         if self.moments is None or not self.targets:
-            return surveys
+            return summaries
         return [
             replace(each, moments=self.moments.select_target(number))
-            for number, each in enumerate(surveys)
+            for number, each in enumerate(summaries)
         ]
 
     @property
@@ -184,40 +188,42 @@ class LinearSurvey(Survey):
 
 
 @dataclass(frozen=True)
-class LinearSurveyQuery(SurveyQuery):
-    """Surveys all rows, and draws a share of them at random."""
+class LinearDataSummaryQuery(DataSummaryQuery):
+    """Query that summarises all rows, and optionally draws a subsample and computes moments."""
 
-    sample_share: float = 0.0
+    sample_fraction: float = 0.0
     with_moments: bool = False
 
-    is_bulky = True  # the sample
+    is_bulky = True  # the subsample can be large
 
     @property
     def is_aggregate(self) -> bool:  # type: ignore[override]
-        return self.sample_share == 0.0
+        return self.sample_fraction == 0.0
 
-    def __call__(self, block: Block) -> LinearSurvey:
-        survey, weight = self.finish(super().__call__(block)), aligned_weight(block.sample_weight)
-        if self.sample_share > 0.0:
+    def __call__(self, block: Block) -> LinearDataSummary:
+        summary, weight = self.finish(super().__call__(block)), aligned_weight(block.sample_weight)
+        if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number
-            drawn = sample_rows(block.X.shape[0], self.sample_share, seed)
-            some = None if weight is None else weight[drawn]
-            survey = replace(survey, sample=(RawBlock(block.X[drawn], block.y[drawn], some),))
+            drawn = sample_rows(block.X.shape[0], self.sample_fraction, seed)
+            drawn_weight = None if weight is None else weight[drawn]
+            summary = replace(
+                summary, sample=(RawBlock(block.X[drawn], block.y[drawn], drawn_weight),)
+            )
         if self.with_moments:
-            survey = replace(survey, moments=block_moments(block.X, block.y, weight))
-        return survey
+            summary = replace(summary, moments=block_moments(block.X, block.y, weight))
+        return summary
 
-    def finish(self, total: Survey) -> LinearSurvey:
-        """Return the survey as a `LinearSurvey`, which that of columns in several places is not."""
-        return LinearSurvey(*values_of(total))
+    def finish(self, total: DataSummary) -> LinearDataSummary:
+        """Convert to a `LinearDataSummary`, since column-split data yields a plain summary."""
+        return LinearDataSummary(*values_of(total))
 
 
-# -- separate blocks ------------------------------------------------------------------------------
+# -- per-block sums -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class SeparateSums(SumRecord):
-    """Sums of several blocks, one by one in block order, and the workers that computed them."""
+class PerBlockSums(SumRecord):
+    """The separate sums of several blocks, in block order, and the worker that computed each."""
 
     blocks: tuple[Statistics, ...]
     workers: tuple[str, ...]
@@ -226,28 +232,28 @@ class SeparateSums(SumRecord):
         return type(self)(self.blocks + other.blocks, self.workers + other.workers)
 
     @property
-    def spoilt_workers(self) -> list[str]:
-        """The workers that computed numbers which are not finite."""
+    def non_finite_workers(self) -> list[str]:
+        """The workers that returned NaN or infinite values."""
         pairs = zip(self.workers, self.blocks, strict=True)
         return sorted({worker for worker, block in pairs if not _is_finite(block)})
 
 
 @dataclass(frozen=True, slots=True)
-class SumsOfBlocks(EncodedQuery[SeparateSums]):
-    """The sums of each block by itself, with the worker that computed them."""
+class PerBlockQuery(EncodedQuery[PerBlockSums]):
+    """Query that returns each block's sums separately, with the worker that computed them."""
 
     request: Request
 
-    what = "gradients of separate blocks"
+    what = "per-block gradients"
     is_aggregate = True
 
-    def evaluate(self, block: EncodedBlock) -> SeparateSums:
-        return SeparateSums((self.request.evaluate(block).with_gram(),), ("",))
+    def evaluate(self, block: EncodedBlock) -> PerBlockSums:
+        return PerBlockSums((self.request.evaluate(block).with_gram(),), ("",))
 
-    def answer_shard(
+    def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[SeparateSums]:
-        result = EncodedQuery.answer_shard(self, n_blocks, blocks, worker)
+    ) -> ShardResult[PerBlockSums]:
+        result = EncodedQuery.evaluate_shard(self, n_blocks, blocks, worker)
         nodes = [
             (node, replace(sums, workers=(worker,) * len(sums.blocks)))
             for node, sums in result.nodes
@@ -261,53 +267,52 @@ def _is_finite(sums: Statistics) -> bool:
 
 
 def check_blocks(n_blocks: int) -> None:
-    """Refuse too few blocks of rows for a trimmed mean."""
-    if n_blocks < _LEAST_BLOCKS:
+    """Raise an error if there are too few blocks for a trimmed mean."""
+    if n_blocks < _MIN_BLOCKS:
         raise IncompatibleError(
-            "Runtime(aggregation='trimmed-mean') compares blocks of rows, of which it needs at "
-            f"least {_LEAST_BLOCKS}, found {n_blocks}: give a dask array or a dataset with smaller "
-            "chunks"
+            "Runtime(aggregation='trimmed-mean') compares blocks of rows and needs at least "
+            f"{_MIN_BLOCKS}, found {n_blocks}: give a dask array or a dataset with smaller chunks"
         )
 
 
 def trimmed_mean(values: Array, weight: Array) -> Array:
-    """Compute the weighted mean of each column of (n, m) without its lowest and highest values."""
+    """Compute the weighted trimmed mean of each column of `values`, which has shape (n, m)."""
     order = np.argsort(values, axis=0, kind="stable")
-    shares = weight[order] / weight.sum()
-    end = np.cumsum(shares, axis=0)
-    kept = np.minimum(end, 1.0 - _TRIMMED_SHARE) - np.maximum(end - shares, _TRIMMED_SHARE)
-    kept = np.maximum(kept, 0.0) / (1.0 - 2.0 * _TRIMMED_SHARE)
+    fractions = weight[order] / weight.sum()
+    end = np.cumsum(fractions, axis=0)
+    kept = np.minimum(end, 1.0 - _TRIM_FRACTION) - np.maximum(end - fractions, _TRIM_FRACTION)
+    kept = np.maximum(kept, 0.0) / (1.0 - 2.0 * _TRIM_FRACTION)
     return np.asarray((kept * np.take_along_axis(values, order, axis=0)).sum(axis=0))
 
 
-def find_disagreeing(sums: SeparateSums, scale: Array) -> NDArray[np.intp]:
-    """Find blocks whose gradients are much farther from the trimmed mean than those of the others.
+def detect_disagreeing_blocks(sums: PerBlockSums, scale: Array) -> NDArray[np.intp]:
+    """Return the indices of blocks whose gradients are unusually far from the trimmed mean.
 
-    ``scale`` divides the entries of a gradient, which makes them comparable.
+    Gradients are divided by ``scale`` to make their entries comparable.
     """
-    numbers = np.flatnonzero([block.n_rows for block in sums.blocks])  # empty blocks have no mean
-    blocks = [sums.blocks[number] for number in numbers]
+    indices = np.flatnonzero([block.n_rows for block in sums.blocks])  # empty blocks have no mean
+    blocks = [sums.blocks[index] for index in indices]
     rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
     means = np.stack([(block.gradient / scale).ravel() for block in blocks]) / rows[:, None]
     is_finite = np.array([_is_finite(block) for block in blocks])
     if not is_finite.any():
-        return numbers
+        return indices
     center = trimmed_mean(means[is_finite], rows[is_finite])
     distance = np.full(len(rows), np.inf)
-    # The mean of a block with few rows is farther away by chance.
-    apart = np.linalg.norm(means[is_finite] - center, axis=1)
-    distance[is_finite] = apart * np.sqrt(rows[is_finite])
-    usual = np.median(distance) if len(rows) >= _LEAST_BLOCKS else np.inf
-    return np.asarray(numbers[~is_finite | (distance > _FAR * usual)])
+    # The mean of a small block is noisier, so distances are scaled by sqrt(n_rows).
+    norms = np.linalg.norm(means[is_finite] - center, axis=1)
+    distance[is_finite] = norms * np.sqrt(rows[is_finite])
+    median = np.median(distance) if len(rows) >= _MIN_BLOCKS else np.inf
+    return np.asarray(indices[~is_finite | (distance > _DISAGREEMENT_FACTOR * median)])
 
 
-def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
-    """Estimate the sum over all blocks by trimmed means of the sums per row.
+def add_trimmed(sums: PerBlockSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
+    """Estimate the sum over all blocks from trimmed means of the blocks' per-row averages.
 
-    Blocks that disagree are left out altogether; see `find_disagreeing`. The gradient is trimmed
-    along the axes of the Hessian. If columns are collinear, every block's gradient is zero along
-    some axes, and so is the estimate. Trimmed column by column, it would have an error there, which
-    no curvature holds back.
+    Blocks that disagree are excluded entirely; see `detect_disagreeing_blocks`. The gradient is
+    trimmed in the eigenbasis of the Hessian. With collinear features, every block's gradient is
+    zero along some eigenvectors, so the estimate is zero there too. Trimming feature by feature
+    would introduce an error in those directions, where there is no curvature to limit the step.
     """
     blocks = [each for n, each in enumerate(sums.blocks) if each.n_rows and n not in disagreeing]
     rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
@@ -321,18 +326,18 @@ def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array)
 
     first = blocks[0]
     unit = np.broadcast_to(scale, first.gradient.shape).ravel()
-    own_gradients, gram = [block.gradient.ravel() / unit for block in blocks], None
+    block_gradients, gram = [block.gradient.ravel() / unit for block in blocks], None
     if first.gram is None:
-        gradient = total(own_gradients)
+        gradient = total(block_gradients)
     else:
         units = np.outer(unit, unit)
         grams = [
             block.gram.reshape(units.shape) / units for block in blocks if block.gram is not None
         ]
         axes = np.linalg.eigh(np.sum(grams, axis=0))[1]
-        curvature = total([np.einsum("ij,ij->j", axes, own @ axes) for own in grams])
+        curvature = total([np.einsum("ij,ij->j", axes, value @ axes) for value in grams])
         gram = (units * ((axes * curvature) @ axes.T)).reshape(first.gram.shape)
-        gradient = axes @ total([axes.T @ own for own in own_gradients])
+        gradient = axes @ total([axes.T @ value for value in block_gradients])
     return replace(
         first,
         n_rows=n_rows,
@@ -347,68 +352,73 @@ def add_trimmed(sums: SeparateSums, disagreeing: NDArray[np.intp], scale: Array)
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """Sums over all rows at a model without a penalty."""
+    """The sums over all rows that are needed for inference on an unpenalised model."""
 
     loss: Loss
-    weight: float  # sum of the weights, which counts as the number of rows
-    # Coefficients of centred columns, and the intercept last if there is one, shape (K, q).
+    weight: float  # sum of the sample weights, used as the number of observations
+    # Coefficients of the centred features, followed by the intercept if there is one, shape (K, q).
     theta: Array
     center: Array  # shape (p,)
-    # Expected Hessian of the sum of losses, outputs outermost, shape (K * q, K * q).
+    # Expected Hessian of the summed loss (the Fisher information), ordered by output, shape (K * q,
+    # K * q).
     information: Array
-    # Sum of losses of this model, and of the best constant model.
+    # Summed loss of this model and of the null model, which has no features.
     loss_sum: float
     null_loss_sum: float
-    # Sum of squared errors, each divided by its variance; nan for losses without a free scale.
+    # Pearson statistic: the sum of squared residuals, each divided by its variance. It is NaN for
+    # losses whose dispersion is fixed.
     pearson: float
-    # Part of the log-likelihood that does not depend on the model; nan without a closed form.
+    # The term of the log-likelihood that does not depend on the model, or NaN if it has no closed
+    # form.
     constant: float
 
 
 @dataclass(frozen=True, slots=True)
-class ExpectedCurvature(Loss):
-    """A loss with the expectation of its second derivative, as in Fisher scoring.
+class ExpectedHessian(Loss):
+    """Wraps a loss and replaces its hessian with the expected hessian, as in Fisher scoring.
 
-    Its first derivative would sum to zero at an optimum. For losses with a free scale, the squared
-    error divided by its variance takes that place.
+    The gradient sums to zero at the optimum and is not needed. For the gamma and Tweedie losses,
+    whose dispersion is estimated, its slot carries the squared Pearson residuals instead.
     """
 
     loss: Loss
 
-    def evaluate(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, scores, target, order)
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        terms = _terms(self.loss, raw_prediction, target, order)
         if not isinstance(self.loss, GammaLoss | TweedieLoss):
             return terms
         power = self.loss.power
-        mean = np.exp(np.clip(scores, -_LARGEST_SCORE, _LARGEST_SCORE))
+        mean = np.exp(
+            np.clip(raw_prediction, -_MAX_INFERENCE_RAW_PREDICTION, _MAX_INFERENCE_RAW_PREDICTION)
+        )
         y = target.astype(np.float64, copy=False)[:, None]
         pearson = (mean - y) ** 2 * mean**-power
-        curvature = mean ** (2.0 - power) if order == 2 else None
-        return terms._replace(residual=pearson, curvature=curvature)
+        hessian = mean ** (2.0 - power) if order == 2 else None
+        return terms._replace(gradient=pearson, hessian=hessian)
 
 
 @dataclass(frozen=True, slots=True)
 class LikelihoodConstant(Loss):
-    """A loss with the constant of its log-likelihood in place of the first derivative."""
+    """Wraps a loss and returns the log-likelihood's constant term in place of the gradient."""
 
     loss: Loss
 
-    def evaluate(self, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        terms = _terms(self.loss, scores, target, order)
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        terms = _terms(self.loss, raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
         if isinstance(self.loss, PoissonLoss):
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
         else:
             constant = -np.log(np.where(y > 0.0, y, 1.0))
-        return terms._replace(residual=constant)
+        return terms._replace(gradient=constant)
 
 
-def _terms(loss: Loss, scores: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-    from dask_dml._loss.kernels import row_terms
+def _terms(loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+    from dask_dml._loss.kernels import make_loss_evaluator
 
-    return row_terms(loss)(scores, target, order)
+    return make_loss_evaluator(loss)(raw_prediction, target, order)
 
 
 def has_free_scale(loss: Loss) -> bool:
-    """Whether the variance of the errors has a factor that is estimated from the data."""
+    """Whether the loss has a dispersion parameter that is estimated from the data."""
     return isinstance(loss, SquaredLoss | GammaLoss | TweedieLoss)

@@ -1,4 +1,4 @@
-"""Points that a solver asks for, and the request that goes to every block."""
+"""The evaluation that a solver asks for (`Ask`), and the query sent to blocks (`Request`)."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ class Ask(NamedTuple):
     """The next evaluation that a solver needs."""
 
     point: Array  # shape (d,)
-    order: int  # 1 for value and gradient, 2 for the Hessian too
-    share: float = 1.0  # share of the rows to evaluate, drawn at random
-    gram_share: float = 1.0  # share of those rows that the Hessian is estimated from
-    # Terms that the Hessian is restricted to, in order; None for all. The point is zero in all
-    # other terms.
+    order: int  # 1 for the value and gradient, 2 to include the Hessian
+    share: float = 1.0  # fraction of the rows to evaluate, drawn at random
+    gram_share: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
+    # Sorted indices of the terms (coefficients) to compute the Hessian for, or None for all terms.
+    # The point must be zero in every other term.
     terms: NDArray[np.intp] | None = None
-    # Precision of the Hessian's products. float32 suffices for a preconditioner.
+    # Precision used to compute the Hessian. float32 is enough for a preconditioner.
     gram_dtype: GramDtype = np.float64
-    # Point whose Hessian's diagonal blocks precondition the gradient; None for no preconditioner.
-    # Shape (d,).
+    # If given, the gradient is also preconditioned with the diagonal blocks of the Hessian at this
+    # point, shape (d,).
     preconditioner_point: Array | None = None
-    draw: int = 0  # Number of the random draw. Equal numbers draw equal rows.
+    draw: int = 0  # seed offset for subsampling; the same value selects the same rows
 
     @property
     def is_whole_hessian(self) -> bool:
-        """Whether this asks for the exact Hessian of all rows and terms."""
+        """Whether this asks for the exact Hessian over all rows and all terms."""
         is_exact = self.share * self.gram_share == 1.0 and self.gram_dtype == np.float64
         return self.order == 2 and is_exact and self.terms is None
 
@@ -47,7 +47,7 @@ class Ask(NamedTuple):
         """Text for `history_`, such as "gradient, and Hessian of 10 % of the rows"."""
         rows = "" if self.share == 1.0 else f" of {100.0 * self.share:.3g} % of the rows"
         if self.preconditioner_point is not None:
-            return f"gradient{rows}, and that times the inverse of the Hessian's diagonal blocks"
+            return f"gradient{rows}, preconditioned with the Hessian's diagonal blocks"
         if self.order == 1:
             return f"gradient{rows}"
         hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
@@ -61,41 +61,43 @@ class Ask(NamedTuple):
 class Preconditioner:
     """The point and the factors that define a block-diagonal preconditioner.
 
-    It has a block for each output and column block: the Hessian of the objective by these
-    coefficients alone.
+    There is one diagonal block per output and column block. It is the Hessian of the objective with
+    respect to those coefficients only.
     """
 
-    theta: Array  # coefficients at which the Hessian is taken, as in `Request`, shape (K, q)
-    multiplier: float  # factor on the sum of losses
+    theta: Array  # coefficients at which the Hessian is evaluated, as in `Request`, shape (K, q)
+    multiplier: float  # factor applied to the summed loss
     strength: Array  # second derivatives of the penalty, shape (q,)
 
     @property
     def digest(self) -> str:
-        """Hash of the values, by which processes recognise a preconditioner."""
+        """A hash of the fields, which identifies this preconditioner across processes."""
         return str(tokenize(self.theta, self.multiplier, self.strength))
 
 
 @dataclass(frozen=True, slots=True)
 class Request(EncodedQuery[Statistics]):
-    """Asks every block for the loss and its derivatives at one point, summed over the rows."""
+    """Query for the loss and its derivatives at one point, summed over each block's rows."""
 
     loss: Loss
-    # Coefficients of centred columns, then the intercept if there is one, then a 0 if the loss has
-    # a width, shape (K, q).
+    # Coefficients of the centred features, shape (K, q). They are followed by the intercept, if
+    # there is one, and then by a 0 if the loss has a width.
     theta: Array
-    center: Array  # subtracted from the columns, shape (p,)
-    # See `Ask`. Sums are scaled up to all rows; `lower_bound_factor` makes a Gram matrix of some
-    # rows a lower bound.
+    center: Array  # subtracted from the features, shape (p,)
+    # See `Ask` for the next three fields. Sums over a subsample are scaled up to estimate the sums
+    # over all rows. Multiplying a subsampled Gram matrix by `lower_bound_factor` gives a lower
+    # bound on the full one.
     order: int
     share: float = 1.0
     gram_share: float = 1.0
-    # Sorted columns of the Gram matrix, besides the intercept; None for all. The coefficients of
-    # all other columns are zero.
+    # Sorted indices of the features to include in the Gram matrix in addition to the intercept, or
+    # None for all. The coefficients of all other features must be zero.
     columns: NDArray[np.intp] | None = None
     gram_dtype: GramDtype = np.float64
-    preconditioner: Preconditioner | None = None  # asks for the preconditioned gradient too
+    # If given, also return the preconditioned gradient.
+    preconditioner: Preconditioner | None = None
     draw: int = 0
-    what: str = ""  # for ``history_``
+    what: str = ""  # description shown in ``history_``
 
     is_aggregate = True
 
@@ -117,6 +119,6 @@ class Request(EncodedQuery[Statistics]):
         return count_bytes((self.theta, self.center, self.columns))
 
     @property
-    def answer_nbytes(self) -> int:
+    def result_nbytes(self) -> int:
         n_keys = self.theta.size
         return 8 * n_keys * (n_keys if self.order == 2 else 1)

@@ -1,4 +1,4 @@
-"""Losses, penalties and step sizes of stochastic gradient descent, for compiled code too."""
+"""Losses, penalties and learning rates for SGD, in a form that compiled kernels can use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import numpy as np
 from dask_dml._utils.typing import Array
 
 LOG, HINGE, SQUARED_HINGE, HUBER, INSENSITIVE, SQUARED_INSENSITIVE = range(6)
-# Kind and width of each loss by scikit-learn's name; the width None is its argument `epsilon`.
+# Maps scikit-learn's loss names to (kind, width). A width of None means that the estimator's
+# `epsilon` parameter is used.
 LOSSES: dict[str, tuple[int, float | None]] = {
     "log_loss": (LOG, 0.0),
     "hinge": (HINGE, 1.0),
@@ -24,7 +25,7 @@ LOSSES: dict[str, tuple[int, float | None]] = {
 }
 
 CONSTANT, OPTIMAL, INVERSE, PASSIVE, PASSIVE_SQUARED = range(5)
-# scikit-learn's names of the schedules of the step size.
+# Maps scikit-learn's names for learning rate schedules to the codes used by the kernels.
 SCHEDULES = {
     "constant": CONSTANT,
     "adaptive": CONSTANT,
@@ -36,46 +37,46 @@ SCHEDULES = {
 
 
 class StepRule(NamedTuple):
-    """Loss, penalty and size of the steps, as compiled code takes them."""
+    """The loss, penalty and learning rate settings that are passed to the SGD kernel."""
 
-    loss: int  # one of `LOSSES`
-    width: float  # score or residual at which the loss changes its form
-    is_classifier: bool  # whether targets are class numbers
+    loss: int  # a loss kind from `LOSSES`
+    width: float  # raw prediction or residual at which the piecewise loss changes form
+    is_classifier: bool  # whether the targets are class indices
     alpha: float
-    strength: float  # of the L2 penalty, as in `ElasticNetPenalty`
+    strength: float  # strength of the L2 penalty, as in `ElasticNetPenalty`
     absolute: float  # strength of the L1 penalty
     schedule: int  # one of `SCHEDULES`
-    eta: float  # first step size
-    safe_eta: float  # longest step that blocks may take to make up for working in parallel
+    eta: float  # initial learning rate
+    safe_eta: float  # cap on the learning rate when it is raised to compensate for parallel blocks
     curvature: float  # estimated curvature of the objective
-    power: float  # exponent of "invscaling"
+    power: float  # exponent of the "invscaling" schedule
     momentum: float
     has_intercept: bool
-    average_from: float  # number of the first step that is averaged; 0 for none
+    average_from: float  # step number at which averaging starts; 0 disables averaging
     batch_size: int
 
-    def first_state(self, theta: Array, clock: float) -> Array:
-        """Return the state of a descent whose earlier steps all led to `theta`."""
+    def initial_state(self, theta: Array, clock: float) -> Array:
+        """Build the SGD state at step `clock`, as if the parameters had always been `theta`."""
         sums = theta * max(clock - self.average_from, 0.0)
         n_zero = (self.absolute > 0.0) + (self.momentum > 0.0)
         return np.stack([theta, *[sums] * (self.average_from > 0.0), *[0.0 * theta] * n_zero])
 
     def average(self, state: Array, clock: float) -> Array:
-        """Return the parameters, or their mean over the steps that are averaged."""
+        """Return the averaged parameters if averaging has started, otherwise the current ones."""
         n_averaged = clock - self.average_from
         is_averaged = self.average_from > 0.0 and n_averaged > 0.0
         return np.asarray(state[1] / n_averaged if is_averaged else state[0])
 
-    def loss_without_model(self, size: float) -> float:
-        """Compute the loss of a score of 0 if the target has this absolute value."""
-        beyond = max(size - self.width, 0.0)
+    def loss_at_zero(self, size: float) -> float:
+        """Compute the loss of a raw prediction of 0 for a target whose absolute value is `size`."""
+        excess = max(size - self.width, 0.0)
         losses = {
             LOG: math.log(2.0),
             HINGE: self.width,
             SQUARED_HINGE: 1.0,
-            HUBER: 0.5 * (size**2 - beyond**2),
-            INSENSITIVE: beyond,
-            SQUARED_INSENSITIVE: beyond**2,
+            HUBER: 0.5 * (size**2 - excess**2),
+            INSENSITIVE: excess,
+            SQUARED_INSENSITIVE: excess**2,
         }
         return losses[self.loss]
 

@@ -1,4 +1,4 @@
-"""Minimisation methods that ask for evaluations of the objective; see `protocol`.
+"""Optimisation methods for linear models; `protocol` defines their ask/tell interface.
 
-`docs/solvers.md` derives their steps and bounds.
+`docs/solvers.md` derives their steps and their bounds on the optimality gap.
 """

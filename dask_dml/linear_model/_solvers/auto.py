@@ -1,4 +1,4 @@
-"""Choice of the solver: `choose_solver` for whole rows, `choose_for_grid` for columns in parts."""
+"""Solver selection: `choose_solver` for row blocks, `choose_for_grid` if columns are split too."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dask_dml.linear_model._solvers.gap import GapCertificate
 from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
 from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton
-from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_shares
+from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
 
 A = TypeVar("A", bound=SolverState)
 B = TypeVar("B", bound=SolverState)
@@ -30,28 +30,28 @@ B = TypeVar("B", bound=SolverState)
 
 @dataclass(frozen=True, kw_only=True)
 class SolverChainState(SolverState, Generic[A, B]):
-    """States of both solvers."""
+    """State of a `SolverChain`, which holds the states of both of its solvers."""
 
     first: A
     second: B
-    is_second: bool = False  # whether the second one runs
+    is_second: bool = False  # whether the second solver has taken over
 
 
 @dataclass(frozen=True)
 class SolverChain(Generic[A, B]):
-    """Runs `first`, then `second` from its result, unless that is certified already.
+    """Runs `first`, then warm-starts `second` from its result unless the gap is already certified.
 
-    For example, one Hessian at the result of a gradient method certifies it, and the Newton step
-    that comes with it improves the result.
+    For example, a single Hessian at the result of a first-order method certifies its gap, and the
+    Newton step from that Hessian improves the result at no extra cost.
     """
 
     first: Minimiser[A]
     second: Minimiser[B]
-    tol: float  # relative gap that needs no second solver
-    # Reasons of the first solver after which the second one starts. For a second solver that
-    # only bounds the gap, callers add `MAX_ITER`.
+    tol: float  # the second solver is skipped if the first reaches this relative gap
+    # Stopping reasons of the first solver that trigger the second. Callers add `MAX_ITER` if the
+    # second solver only bounds the gap.
     after: frozenset[str] = frozenset({CONVERGED})
-    label: str = ""  # name of the chain; by default that of the first solver
+    label: str = ""  # name of the chain; defaults to the first solver's name
 
     @property
     def name(self) -> str:
@@ -67,7 +67,7 @@ class SolverChain(Generic[A, B]):
         return self.first.ask(state.first)
 
     def tell(self, state: SolverChainState[A, B], evaluation: Evaluation) -> SolverChainState[A, B]:
-        """Pass the evaluation to the running solver, and start the second after the first."""
+        """Pass the evaluation to the active solver, and switch to the second when it is due."""
         first, second, is_second = state.first, state.second, state.is_second
         current: SolverState
         if is_second:
@@ -92,82 +92,91 @@ class SolverChain(Generic[A, B]):
         )
 
 
-# Up to this many coordinates, Newton's method is faster than L-BFGS. The cost of a Hessian grows
-# with the number of columns, and with that of the classes.
+# Newton's method is faster than L-BFGS up to this many coordinates. The limit is lower for
+# multiclass problems, as the cost of a Hessian grows with both features and classes.
 _NEWTON_COORDINATES = 1200
 _NEWTON_COORDINATES_CLASSES = 300
-WIDE = 150  # from this many coordinates on, a Hessian of all rows costs more than several gradients
-# Up to this many coordinates, Hessians of a sample are formed. They need so many rows for each.
+WIDE = 150  # from this many coordinates up, a full Hessian costs more than several gradients
+# Subsampled Hessians are used up to this many coordinates, provided that the data have at least
+# `_ROWS_PER_COORDINATE` rows per coordinate.
 _HESSIAN_COORDINATES = 2000
-_ROWS_A_COORDINATE = 20
-# A sample's Hessian is wrong for columns that are nonzero in fewer of its rows than this. That
-# matters if the loss has so many times the curvature of the penalty, and if there are more such
-# columns than quasi-Newton pairs can correct.
-_ROWS_TO_SEE = 3.0
-_STEEP = 30.0
-_FEW_UNSEEN = 10
-# With such columns, Newton's method is faster than L-BFGS up to this many coordinates.
+_ROWS_PER_COORDINATE = 20
+# A subsampled Hessian is inaccurate for a *rare* feature: one that is nonzero in fewer than
+# `_MIN_NONZERO_ROWS` rows of the subsample. This matters only if the loss has
+# `_LOSS_TO_PENALTY_RATIO` times the curvature of the penalty along the feature, and if there are
+# more than `_MAX_RARE_FEATURES` of them, which is more than quasi-Newton updates can correct.
+_MIN_NONZERO_ROWS = 3.0
+_LOSS_TO_PENALTY_RATIO = 30.0
+_MAX_RARE_FEATURES = 10
+# With rare features, Newton's method is faster than L-BFGS up to this many coordinates.
 _RARE_COORDINATES = 3000
-# A Hessian of sparse rows or categories costs as much as several gradients if rows have up to this
-# many values. Then it is formed of all rows, in each round.
+# If sparse or categorical rows store at most this many values, a full Hessian costs only a few
+# gradients. It is then computed on all rows in every round.
 _FEW_VALUES = 60
-# A sample is solved first if the products for a Hessian of all rows are so many times the cube of
-# the coordinates: else factorising its Hessians would take longer than the rounds that it saves.
-_PRODUCTS_A_FACTOR = 0.25
-# Largest change of a score by the step of one coefficient. A probability can go from 2 % to 50 %.
-_REACH = 4.0
-# Data with fewer values are not sampled: a pass over all rows takes less time than a round.
+# A subsample is solved first only if a full Hessian takes at least this factor times d^3
+# multiplications. Otherwise, factorising the subsample's Hessians would take longer than the rounds
+# that the warm start saves.
+_HESSIAN_TO_CHOLESKY_RATIO = 0.25
+# Limit on how much one coefficient's step may change a score. A change of 4 takes a probability
+# from 2 % to 50 %.
+_MAX_SCORE_CHANGE = 4.0
+# Data with fewer values than this are not subsampled, because a full pass over them takes less time
+# than the overhead of a round.
 _LARGE = 4_000_000
-# Parts of up to so many columns gain nothing from a Hessian of their own. Hessians with
-# more entries than this cost more than the rounds they save.
-_HANDFUL = 4
+# A block-diagonal preconditioner gains nothing if column blocks have at most `_NARROW_BLOCK`
+# columns. If a block's Hessian has more than `_BLOCK_ENTRIES` entries, it costs more than the
+# rounds that it saves.
+_NARROW_BLOCK = 4
 _BLOCK_ENTRIES = 4_000_000
-# Up to this condition number, L-BFGS needs about as many passes as with a sample's Hessian.
+# Up to this condition number, plain L-BFGS needs about as many passes as it does with a subsampled
+# Hessian as preconditioner.
 _WELL_CONDITIONED = 4.0
-# Columns that are nonzero in a smaller share of the rows are often levels of categories. Together
-# they are nearly collinear, which no sample shows.
-_DENSE_SHARE = 0.01
-# Passes that certify a result by gradients, and one more for each free intercept.
+# Features that are nonzero in less than this fraction of the rows are often one-hot encoded
+# categories. Such features are nearly collinear as a group, which a subsample does not reveal.
+_DENSE_FRACTION = 0.01
+# Certifying a result from gradients alone takes this many passes, plus one per unpenalised
+# intercept.
 _CERTIFYING_PASSES = 5
-# Time for the Hessians of d coordinates, their factors and eigenvalues, relative to one pass over
-# as many rows. The benchmarks `wide-independent` and `multinomial-independent` set these values.
+# With d coordinates, forming the Hessians, factorising them and computing their eigenvalues takes
+# about as long as a pass over this factor times d^2 rows. These values were calibrated on the
+# benchmarks `wide-independent` and `multinomial-independent`.
 _EIGENVALUE_COST = 2.0
-# Without a Hessian to certify the result, a gradient method continues until the penalty proves the
-# gap, or until its own estimate is smaller than the tolerance by a factor between these two.
-_CLOSER, _CLOSEST = 1e-3, 1e-7
-# The default of `max_iter` suits Newton's method. L-BFGS needs more iterations, which are cheaper.
+# If no Hessian will certify the result, a first-order method runs until the penalty certifies the
+# gap, or until its own estimate of the gap is below `tol` times a factor in this range.
+_MAX_TOL_FACTOR, _MIN_TOL_FACTOR = 1e-3, 1e-7
+# The default `max_iter` suits Newton's method. L-BFGS needs more iterations, but each is cheaper.
 _DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
-_CAUTION = 0.1  # safety factor on that estimate
+_SAFETY_FACTOR = 0.1  # safety factor on a first-order method's own estimate of the gap
 
 
 class Choice(NamedTuple):
-    """A solver, and the reason for its choice."""
+    """A solver, and a sentence that explains why it was chosen."""
 
     solver: Minimiser[Any]
     why: str
 
 
 def choose_solver(
-    name: str, problem: Problem, tol: float, max_iter: int, kept_share: float
+    name: str, problem: Problem, tol: float, max_iter: int, local_fraction: float
 ) -> Choice:
-    """Choose the solver for whole rows.
+    """Choose the solver for data that are partitioned by rows only.
 
-    - ``name``, one of "auto", "newton", "block-newton", "lbfgs", "gd", "sgd".
+    - ``name``: one of "auto", "newton", "block-newton", "lbfgs", "gd", "sgd".
     - ``tol``, ``max_iter``: see `Goal`.
-    - ``kept_share``: share of the rows that the survey kept in this process as a sample; 0 for
-      none.
+    - ``local_fraction``: fraction of the rows that the data summary brought to this process as a
+      subsample; 0 if there is none.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
     if not problem.penalty.is_smooth:
         solver = ProximalNewton.from_problem(problem, tol, max_iter)
         if problem.penalty.is_positive:
-            return Choice(solver, "positive coefficients need a proximal step")
+            return Choice(solver, "non-negative coefficients need a proximal step")
         return Choice(solver, "an L1 penalty needs a proximal step")
     if name == "auto":
-        return _automatic(problem, goal, kept_share)
-    why = f"asked for by solver={name!r}"
+        return _choose_automatically(problem, goal, local_fraction)
+    why = f"requested with solver={name!r}"
     if name == "block-newton":
-        why = f"{why}; all columns are one block"
+        why = f"{why}; all columns form a single block"
     if name in ("newton", "block-newton"):
         return Choice(Newton(goal), why)
     return Choice(_by_gradients(name, problem, goal), why)
@@ -176,200 +185,217 @@ def choose_solver(
 def choose_for_grid(
     name: str, problem: Problem, tol: float, max_iter: int, part_terms: Sequence[int]
 ) -> Choice:
-    """Choose the solver for columns on different workers, where no Hessian of all columns exists.
+    """Choose the solver when columns are split across workers, so no full Hessian is available.
 
-    ``part_terms`` has the number of columns of each part. See `choose_solver` for the others.
+    ``part_terms`` holds the number of columns in each column block. See `choose_solver` for the
+    other parameters.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
     widest, n_parts = max(part_terms), len(part_terms)
-    what = f"{problem.survey.n_rows:,} rows, {problem.n_coordinates:,} coefficients"
+    shape = f"{problem.summary.n_rows:,} rows, {problem.n_coordinates:,} coefficients"
     blocks = f"{n_parts:,} blocks of up to {widest:,} columns"
     if problem.penalty.absolute > 0.0:
         weights = problem.absolute_weights
-        why = f"{what}: an L1 penalty needs a proximal step, by gradients alone across {blocks}"
+        why = f"{shape}: an L1 penalty needs a proximal step, using only gradients across {blocks}"
         return Choice(_with_certificate(ProximalLBFGS(goal, weights), problem, goal), why)
-    why = f"asked for by solver={name!r}"
+    why = f"requested with solver={name!r}"
     if name == "auto":
         name, entries = "lbfgs", problem.loss.n_outputs * widest**2
-        if problem.n_terms > problem.survey.n_rows:
-            why = f"{what}: with fewer rows than coefficients, {blocks} are nearly collinear"
-        elif widest <= _HANDFUL:
-            why = f"{what}: {blocks} are too small for Hessians of their own"
+        if problem.n_terms > problem.summary.n_rows:
+            why = f"{shape}: with fewer rows than coefficients, {blocks} are nearly collinear"
+        elif widest <= _NARROW_BLOCK:
+            why = f"{shape}: {blocks} are too narrow to gain from per-block Hessians"
         elif entries > _BLOCK_ENTRIES:
-            why = f"{what}: Hessians of {blocks} cost more than they save"
+            why = f"{shape}: Hessians of {blocks} cost more than they save"
         else:
-            name, why = "block-newton", f"{what}: Hessians of {blocks} save more than they cost"
-    solver = LBFGS(goal) if name == "lbfgs" else _make_descent(name, problem, goal)
+            name, why = "block-newton", f"{shape}: Hessians of {blocks} save more than they cost"
+    solver = LBFGS(goal) if name == "lbfgs" else _make_first_order(name, problem, goal)
     return Choice(_certified_by_gradients(solver, problem), why)
 
 
-def choose_around_training(
-    problem: Problem, tol: float, max_iter: int, kept_share: float
+def choose_around_async(
+    problem: Problem, tol: float, max_iter: int, local_fraction: float
 ) -> tuple[Minimiser[Any] | None, Minimiser[Any]]:
-    """Choose the solvers before and after a training out of step.
+    """Choose the synchronous solvers that run before and after asynchronous training.
 
-    The first one finds a point to start from on a sample; there is none for few rows. The other one
-    certifies the gap of a point near the optimum. See `choose_solver` for the parameters.
+    The first computes a warm start on a subsample, and is None for small data. The second certifies
+    the gap of a point near the optimum. See `choose_solver` for the parameters.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
-    n_rows, n_terms = problem.survey.n_rows, problem.n_terms
-    share = kept_share or growing_shares(n_rows, n_terms)[0]
-    if share == 1.0 or n_rows * n_terms < _LARGE:
+    n_rows, n_terms = problem.summary.n_rows, problem.n_terms
+    fraction = local_fraction or growing_fractions(n_rows, n_terms)[0]
+    if fraction == 1.0 or n_rows * n_terms < _LARGE:
         return None, Newton(goal)
     after = SolverChain(SubsampledNewton(goal, n_rows, n_terms, (1.0,)), Newton(goal), tol)
-    return _on_sample(problem, goal, share), after
+    return _on_sample(problem, goal, fraction), after
 
 
-def _automatic(problem: Problem, goal: Goal, kept_share: float) -> Choice:
-    n_rows, d = problem.survey.n_rows, problem.n_coordinates
-    what = f"{n_rows:,} rows and {d:,} coefficients"
+def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
+    n_rows, d = problem.summary.n_rows, problem.n_coordinates
+    shape = f"{n_rows:,} rows and {d:,} coefficients"
     if problem.loss.self_concordance == 0.0 and d <= _NEWTON_COORDINATES:
         return Choice(Newton(goal), f"a squared loss of {d:,} coefficients needs one Hessian")
     if has_short_rows(problem):
-        return _on_short_rows(problem, goal, kept_share)
-    shares = growing_shares(n_rows, problem.n_terms)
-    has_rows = WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_A_COORDINATE)
-    if kept_share:
-        shares = (kept_share, 1.0)
-        why = f"{what}: {100.0 * kept_share:.3g} % of them are solved first, in this process"
+        return _on_short_rows(problem, goal, local_fraction)
+    fractions = growing_fractions(n_rows, problem.n_terms)
+    has_rows = WIDE <= d <= min(_HESSIAN_COORDINATES, n_rows / _ROWS_PER_COORDINATE)
+    if local_fraction:
+        fractions = (local_fraction, 1.0)
+        why = (
+            f"{shape}: {100.0 * local_fraction:.3g} % of the rows are solved first, in this process"
+        )
     else:
-        stages = ", ".join(f"{100.0 * share:.3g} %" for share in shares)
-        why = f"{what}: solved on {stages} of the rows one after the other"
-    sampled = SubsampledNewton(goal, n_rows, problem.n_terms, shares)
-    n_unseen = _n_unseen(problem, sampled.first_rows) if d <= _RARE_COORDINATES else 0
-    if n_unseen > _FEW_UNSEEN:
-        why = f"{what}: {n_unseen:,} columns are too rare for Hessians of some rows"
+        stages = ", ".join(f"{100.0 * fraction:.3g} %" for fraction in fractions)
+        why = f"{shape}: solved on {stages} of the rows in turn"
+    sampled = SubsampledNewton(goal, n_rows, problem.n_terms, fractions)
+    n_rare = _count_rare_features(problem, sampled.first_rows) if d <= _RARE_COORDINATES else 0
+    if n_rare > _MAX_RARE_FEATURES:
+        why = f"{shape}: {n_rare:,} features are too rare for subsampled Hessians"
         return Choice(Newton(goal), why)
-    if kept_share or has_rows:
+    if local_fraction or has_rows:
         by_hessians = SolverChain(sampled, Newton(goal), goal.tol)
-        # Both certify the result: Hessians by their eigenvalues, gradients by some more passes.
+        # Either route certifies the result: from the Hessian's eigenvalues, or from a few more
+        # gradient passes. Compare their costs.
         n_passes = _CERTIFYING_PASSES + len(problem.free_directions)
         is_slow = _EIGENVALUE_COST * d**2 > n_passes * n_rows
-        is_dense = bool(np.all(_present_shares(problem) > _DENSE_SHARE))
+        is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
         if not (is_slow and is_dense and _is_certified_by_penalty(problem, goal)):
             return Choice(by_hessians, why)
-        lbfgs = LBFGS(_stopping_early(goal), shares, n_rows, _WELL_CONDITIONED)
+        lbfgs = LBFGS(_stopping_early(goal), fractions, n_rows, _WELL_CONDITIONED)
         by_gradients = _certified_by_gradients(lbfgs, problem)
         after = frozenset({CONVERGED, ILL_CONDITIONED})
         label = f"{by_gradients.name} or {by_hessians.name}"
-        why = f"{why}; gradients suffice if their condition number is below {_WELL_CONDITIONED:g}"
+        why = f"{why}; gradients suffice if the condition number is below {_WELL_CONDITIONED:g}"
         return Choice(SolverChain(by_gradients, by_hessians, goal.tol, after, label), why)
     several = problem.loss.n_outputs > 1
     if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
-        return Choice(Newton(goal), f"{what}: Hessians of all rows cost little more than gradients")
-    if goal.max_iter == _DEFAULT_ITERATIONS and _is_bounded(problem, goal):
+        return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
+    if goal.max_iter == _DEFAULT_ITERATIONS and _is_fully_penalised(problem, goal):
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
-    return Choice(_by_gradients("lbfgs", problem, goal), f"{what}: too many for Hessians")
+    return Choice(_by_gradients("lbfgs", problem, goal), f"{shape}: too many for Hessians")
 
 
 def has_short_rows(problem: Problem) -> bool:
-    """Whether rows store so few values that a Hessian of all of them costs a few gradients."""
+    """Whether rows store so few values that a full Hessian costs only a few gradients."""
     d = problem.n_coordinates
-    is_few = problem.values_a_row * problem.loss.n_outputs <= _FEW_VALUES
-    has_rows = d <= min(_RARE_COORDINATES, problem.survey.n_rows / _ROWS_A_COORDINATE)
-    return problem.survey.longest_row > 0 and is_few and has_rows
+    is_few = problem.max_values_per_row * problem.loss.n_outputs <= _FEW_VALUES
+    has_rows = d <= min(_RARE_COORDINATES, problem.summary.n_rows / _ROWS_PER_COORDINATE)
+    return problem.summary.longest_row > 0 and is_few and has_rows
 
 
-def _on_short_rows(problem: Problem, goal: Goal, kept_share: float) -> Choice:
-    """Solve by Newton's method with the Hessian of all rows, perhaps on a sample of them first."""
-    n_rows, d, values = problem.survey.n_rows, problem.n_coordinates, problem.values_a_row
+def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
+    """Choose Newton's method with full Hessians, warm-started on a subsample if that pays off."""
+    n_rows, d, values = problem.summary.n_rows, problem.n_coordinates, problem.max_values_per_row
     is_large = n_rows * values >= _LARGE
-    newton = Newton(goal, stops_early=is_large, reach=_REACH)
-    why = f"{n_rows:,} rows with up to {values} values: a Hessian of them costs a few gradients"
-    if not is_large or n_rows * values**2 < _PRODUCTS_A_FACTOR * d**3:
+    newton = Newton(goal, stops_early=is_large, reach=_MAX_SCORE_CHANGE)
+    why = f"{n_rows:,} rows with up to {values} values: a full Hessian costs a few gradients"
+    if not is_large or n_rows * values**2 < _HESSIAN_TO_CHOLESKY_RATIO * d**3:
         return Choice(newton, why)
-    share = kept_share or growing_shares(n_rows, problem.n_terms)[0]
-    why = f"{why}; {100.0 * share:.3g} % of them are solved first"
-    return Choice(SolverChain(_on_sample(problem, goal, share), newton, goal.tol), why)
+    fraction = local_fraction or growing_fractions(n_rows, problem.n_terms)[0]
+    why = f"{why}; {100.0 * fraction:.3g} % of the rows are solved first"
+    return Choice(SolverChain(_on_sample(problem, goal, fraction), newton, goal.tol), why)
 
 
-def _on_sample(problem: Problem, goal: Goal, share: float) -> SampleNewton:
-    """Make a solver for this share of the rows, which is about as exact as they determine."""
-    steepness = problem.multiplier * problem.typical_curvature
-    # The penalty of each coordinate is worth at least one row.
+def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
+    """Build a solver for a fraction of the rows that stops at about their statistical error."""
+    steepness = problem.multiplier * problem.typical_hessian
+    # Give each penalised coordinate at least as much ridge penalty as the curvature of one row.
     least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, least), 0.0)
-    tol = max(0.1 * problem.n_coordinates / (share * problem.survey.n_rows), goal.tol)
+    tol = max(0.1 * problem.n_coordinates / (fraction * problem.summary.n_rows), goal.tol)
     near = replace(goal, tol=tol, convexity=ridge)
-    return SampleNewton(near, share=share, penalty=goal.convexity)
+    return SampleNewton(near, fraction=fraction, penalty=goal.convexity)
 
 
-def _n_unseen(problem: Problem, n_drawn: float) -> int:
-    """Count the columns that are zero in nearly all rows of a sample and only weakly penalised.
+def _count_rare_features(problem: Problem, n_drawn: float) -> int:
+    """Count the features that are weakly penalised and zero in nearly all rows of a subsample.
 
-    Along them, the sample's Hessian is much too flat.
+    A subsampled Hessian severely underestimates the curvature along these features.
     """
-    curvature = problem.multiplier * problem.typical_curvature * problem.survey.moment2
-    is_steep = curvature > _STEEP * problem.penalty.strength
-    return int(np.count_nonzero((_present_shares(problem) * n_drawn < _ROWS_TO_SEE) & is_steep))
-
-
-def _present_shares(problem: Problem) -> Array:
-    """Return a lower bound of the share of rows where each column is not zero."""
-    survey = problem.survey
-    largest2 = np.maximum(survey.lower**2, survey.upper**2)
-    return np.divide(
-        survey.moment2, survey.weight * largest2, out=np.ones(len(largest2)), where=largest2 > 0.0
+    curvature = problem.multiplier * problem.typical_hessian * problem.summary.moment2
+    is_steep = curvature > _LOSS_TO_PENALTY_RATIO * problem.penalty.strength
+    return int(
+        np.count_nonzero((_nonzero_fractions(problem) * n_drawn < _MIN_NONZERO_ROWS) & is_steep)
     )
 
 
-def _make_descent(name: str, problem: Problem, goal: Goal) -> Any:
-    """Make the gradient method of this name."""
-    n_rows = problem.survey.n_rows
+def _nonzero_fractions(problem: Problem) -> Array:
+    """Return, for each feature, a lower bound on the fraction of rows in which it is nonzero."""
+    summary = problem.summary
+    largest2 = np.maximum(summary.lower**2, summary.upper**2)
+    return np.divide(
+        summary.moment2, summary.weight * largest2, out=np.ones(len(largest2)), where=largest2 > 0.0
+    )
+
+
+def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
+    """Build the first-order method with the given name."""
+    n_rows = problem.summary.n_rows
     if name == "gd":
         return GradientDescent(goal)
     if name == "sgd":
         return StochasticGradientDescent(goal, n_rows)
     if name == "block-newton":
         return BlockNewton(goal)
-    # L-BFGS solves growing samples first if the data are large.
+    # On large data, L-BFGS is warm-started on subsamples of increasing size.
     is_large = n_rows * problem.n_terms >= _LARGE
-    return LBFGS(goal, growing_shares(n_rows, problem.n_terms) if is_large else (1.0,), n_rows)
+    return LBFGS(goal, growing_fractions(n_rows, problem.n_terms) if is_large else (1.0,), n_rows)
 
 
 def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
-    """Chain a gradient method with a Newton step that certifies its result, if that is cheap."""
+    """Chain a first-order method with a stage that certifies its gap.
+
+    That stage is Newton's method, unless Hessians are expensive and gradients alone suffice.
+    """
     if problem.n_coordinates <= WIDE or not _is_certified_by_penalty(problem, goal):
-        return SolverChain(_make_descent(name, problem, goal), Newton(goal), goal.tol)
-    return _certified_by_gradients(_make_descent(name, problem, _stopping_early(goal)), problem)
+        return SolverChain(_make_first_order(name, problem, goal), Newton(goal), goal.tol)
+    return _certified_by_gradients(_make_first_order(name, problem, _stopping_early(goal)), problem)
 
 
 def _certified_by_gradients(solver: Any, problem: Problem) -> Minimiser[Any]:
-    """Let a gradient method go so close to the optimum that gradients alone certify its result."""
+    """Tighten a first-order method's tolerance until gradients alone can certify its result."""
     goal = solver.goal
-    closer_by = np.clip(_CAUTION * _share_of_penalty(problem, goal), _CLOSEST, _CLOSER)
-    closer = replace(goal, tol=goal.tol * float(closer_by))
-    return _with_certificate(replace(solver, goal=closer), problem, goal)
+    tol_factor = np.clip(
+        _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal),
+        _MIN_TOL_FACTOR,
+        _MAX_TOL_FACTOR,
+    )
+    tighter = replace(goal, tol=goal.tol * float(tol_factor))
+    return _with_certificate(replace(solver, goal=tighter), problem, goal)
 
 
 def _stopping_early(goal: Goal) -> Goal:
-    """Let a gradient method stop as soon as the penalty proves the gap."""
+    """Return a goal that stops a first-order method as soon as the penalty certifies the gap."""
     return replace(goal, tol_by_penalty=0.5 * goal.tol)
 
 
-def _share_of_penalty(problem: Problem, goal: Goal) -> float:
-    """Return the curvature of the penalty, which certifies a gap, relative to the objective's."""
-    share = goal.convexity[goal.convexity > 0.0].min(initial=1.0)
-    # With fewer rows than terms, the objective is curved in as few directions.
-    return float(share * min(problem.survey.n_rows / problem.n_terms, 1.0))
+def _relative_penalty_curvature(problem: Problem, goal: Goal) -> float:
+    """Return the smallest curvature of the penalty, as a fraction of the objective's curvature.
+
+    The smaller it is, the looser the bound on the gap that follows from strong convexity.
+    """
+    fraction = goal.convexity[goal.convexity > 0.0].min(initial=1.0)
+    # With fewer rows than terms, the loss has curvature in only as many directions as there are
+    # rows.
+    return float(fraction * min(problem.summary.n_rows / problem.n_terms, 1.0))
 
 
 def _is_certified_by_penalty(problem: Problem, goal: Goal) -> bool:
-    """Whether gradients alone can certify a result."""
-    is_near = _CAUTION * _share_of_penalty(problem, goal) >= _CLOSEST
-    return is_near and _is_bounded(problem, goal)
+    """Whether the penalty is strong enough for gradients alone to certify the gap."""
+    is_near = _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal) >= _MIN_TOL_FACTOR
+    return is_near and _is_fully_penalised(problem, goal)
 
 
-def _is_bounded(problem: Problem, goal: Goal) -> bool:
-    """Whether every coordinate is penalised or an intercept."""
-    is_held = (goal.convexity > 0.0) | (problem.absolute_weights > 0.0)
-    return bool((is_held | problem.free_directions.any(axis=0)).all())
+def _is_fully_penalised(problem: Problem, goal: Goal) -> bool:
+    """Whether every coordinate other than the intercepts is penalised."""
+    is_penalised = (goal.convexity > 0.0) | (problem.absolute_weights > 0.0)
+    return bool((is_penalised | problem.free_directions.any(axis=0)).all())
 
 
 def _with_certificate(solver: Minimiser[Any], problem: Problem, goal: Goal) -> Minimiser[Any]:
-    """Chain a solver with a gap certificate, if only intercepts are not penalised."""
+    """Append a `GapCertificate` to a solver if the intercepts, and only they, are unpenalised."""
     free = problem.free_directions
-    if not len(free) or not _is_bounded(problem, goal):
+    if not len(free) or not _is_fully_penalised(problem, goal):
         return solver
     certificate = GapCertificate(goal, problem.absolute_weights, free)
     return SolverChain(solver, certificate, goal.tol, after=frozenset({CONVERGED, MAX_ITER}))

@@ -1,9 +1,10 @@
 """Newton's method for all penalties and folds of a cross-validation at once.
 
-The sums over rows at one point serve every problem. Each problem adds up the sums of its training
-folds and its own penalty, so all problems step from a few shared points. The gap after a step is
-estimated, and only problems with a large gap get further points. With an L1 penalty the steps are
-those of the proximal Newton method. A last round scores the models on rows that they have not seen.
+The per-fold sums at one point can be reused by every model: each adds up the sums of its training
+folds and its own penalty. All models therefore take their steps from a few shared points. The gap
+after each step is estimated, and only models with a large gap get further points. With an L1
+penalty, the steps are proximal Newton steps. A final round scores the models on their validation
+folds.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from dask_dml.linear_model._objective.folds import (
     FoldEncoder,
     FoldRequest,
     FoldSums,
-    HeldOutRequest,
     LeaveOneOutRequest,
     Metric,
+    ValidationRequest,
 )
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Request
@@ -37,22 +38,22 @@ from dask_dml.linear_model._solvers.gap import newton_direction, relative_gap
 from dask_dml.linear_model._solvers.protocol import is_negligible
 from dask_dml.linear_model._solvers.proximal import minimise_model
 
-_LARGEST_ANSWER_BYTES = 64_000_000  # limit of the sums that one round returns, in bytes
+_LARGEST_ANSWER_BYTES = 64_000_000  # limit on the size of the sums that one round returns
 _TINY = float(np.finfo(np.float64).tiny)
 
 
 class TrainingSet(NamedTuple):
-    """Folds that models are trained on, and their problems."""
+    """The folds of one training split, and the problems to solve on them."""
 
     folds: tuple[int, ...]
-    problems: Sequence[Problem]  # one for each penalty, with the same loss and centre
-    # Factors from coefficients of centred columns to those that are penalised, for columns that
-    # were scaled by these training rows alone; shape (q,). None is 1.
+    problems: Sequence[Problem]  # one per penalty, all with the same loss and centring
+    # If the features were standardised on this training split alone, these factors convert the
+    # coefficients of centred features into the ones that are penalised, shape (q,). None means 1.
     scale: Array | None = None
 
 
 class _Step(NamedTuple):
-    """The next step of one member; see `JointState`."""
+    """The next step of one model; `JointState` describes the fields."""
 
     direction: Array
     step: float
@@ -64,21 +65,23 @@ class _Step(NamedTuple):
 
 @dataclass(frozen=True)
 class JointState:
-    """The state of m members, in arrays whose first axis has length m."""
+    """The state of m models. Every array except `gram` has a first axis of length m."""
 
-    theta: Array  # the best evaluated points, (m, K, q), in coefficients of centred columns
-    direction: Array  # Newton directions from there
-    step: Array  # lengths of the next steps, in units of the directions
-    value: Array  # objectives at `theta`; inf before the first round
-    decrease: Array  # decreases after the next steps, by the model
-    left: Array  # estimated relative gaps after these steps; nan if they are too long
-    is_settled: NDArray[np.bool_]  # whether only rounding is left
-    is_alone: NDArray[np.bool_]  # whether the last shared points did not help
-    gram: Array  # Hessian of the sum of losses nearby, (K * q, K * q), which measures distances
+    theta: Array  # best evaluated points, as coefficients of centred features, shape (m, K, q)
+    direction: Array  # Newton directions from `theta`
+    step: Array  # step sizes along these directions
+    value: Array  # objective values at `theta`; inf before the first round
+    decrease: Array  # predicted decreases of the next steps
+    left: Array  # estimated relative gaps after these steps; nan if a step is too long to tell
+    is_settled: NDArray[np.bool_]  # whether the model has converged up to rounding
+    is_alone: NDArray[np.bool_]  # whether the shared points did not help, so it needs its own
+    # Hessian of the total loss at a nearby point, shape (K * q, K * q). Distances between points
+    # are measured in its norm.
+    gram: Array
     n_iter: NDArray[np.intp]
 
-    def update_member(self, number: int, theta: Array, step: _Step) -> None:
-        """Move a member to a point, in place, with the next step from there."""
+    def update_model(self, number: int, theta: Array, step: _Step) -> None:
+        """Move one model to a point, in place, and record its next step from there."""
         self.theta[number], self.is_alone[number] = theta, False
         for name, value in step._asdict().items():
             getattr(self, name)[number] = value
@@ -86,16 +89,16 @@ class JointState:
 
     @property
     def trial(self) -> Array:
-        """The point after each member's step, shape (m, K, q); the result of a solved member."""
+        """Each model's point after its next step, shape (m, K, q); final for a solved model."""
         return np.asarray(self.theta + self.step[:, None, None] * self.direction)
 
-    def find_unsolved(self, tol: float, max_iter: float = np.inf) -> NDArray[np.bool_]:
-        """Find the members that need a further round, for this gap and this number of steps."""
-        members = zip(self.left, self.n_iter, self.is_settled, strict=True)
-        # The first point counts as a step here.
+    def get_unsolved_mask(self, tol: float, max_iter: float = np.inf) -> NDArray[np.bool_]:
+        """Return a mask of the models that need another round, given `tol` and `max_iter`."""
+        models = zip(self.left, self.n_iter, self.is_settled, strict=True)
+        # `n_iter` counts the starting point as a step, so subtract 1.
         reasons = [
             check_convergence(left, tol, n_iter - 1, max_iter, is_exact=is_settled)
-            for left, n_iter, is_settled in members
+            for left, n_iter, is_settled in models
         ]
         return np.array([not reason for reason in reasons])
 
@@ -105,66 +108,67 @@ class GridState(State):
     """State of `JointNewton`."""
 
     joint: JointState
-    scores: Array  # of the held-out rows, shape (n_folds, n_penalties); empty until the last round
+    scores: Array  # validation scores, shape (n_folds, n_penalties); empty until the last round
 
     @property
     def best(self) -> int:
-        """The first penalty with the highest mean score over the folds."""
+        """Index of the penalty with the highest mean validation score; the first one wins a tie."""
         return int(np.argmax(self.scores.sum(axis=0)))
 
 
 @dataclass(frozen=True, eq=False)
 class JointNewton(Solver[GridState]):
-    """Solves the models of all penalties and folds together, and then scores them in one round.
+    """Fits the models of all penalties and folds together, then scores them in one round.
 
-    There is a member for each penalty and training set. The models of training set k are scored on
-    fold k. The last set, which has all rows, is not scored: its solutions are near all others. By
-    default, each fold is held out once. With one fold, which only least squares may have, the
-    models of all rows are scored, leaving each row out in turn.
+    There is one model per penalty and training set. The models of training set k are scored on fold
+    k. The last training set contains all rows and is not scored; its solutions are useful shared
+    points because they lie close to all others. By default, each fold is the validation set once. A
+    single fold, which only least squares supports, means leave-one-out cross-validation of the
+    models fitted on all rows.
 
-    The history shows the objective of the penalty in the middle, and at last that of the best one.
+    The history records the objective of the middle penalty, and in the last round that of the best.
     """
 
-    problems: Sequence[Problem]  # one for each penalty, with the same loss, rows and centre
+    problems: Sequence[Problem]  # one per penalty, all with the same loss, rows and centring
     n_folds: int
     encoder: FoldEncoder
-    first: Array  # coefficients to start from, shape (K, q)
+    first: Array  # initial coefficients, shape (K, q)
     metric: Metric
-    tol: float  # relative gap of the models that are scored
-    max_iter: int  # maximum number of steps of a member
+    tol: float  # tolerance on the relative gap of the scored models
+    max_iter: int  # maximum number of steps per model
     own_sets: Sequence[TrainingSet] = ()
 
     @cached_property
     def training_sets(self) -> Sequence[TrainingSet]:
-        """The training sets; the last one has all rows."""
+        """The training sets, of which the last contains all rows."""
         every = tuple(range(self.n_folds))
         held_out = every if self.n_folds > 1 else ()
         others = [tuple(fold for fold in every if fold != k) for k in held_out]
         return self.own_sets or [TrainingSet(folds, self.problems) for folds in (*others, every)]
 
     @cached_property
-    def members(self) -> NDArray[np.intp]:
-        """The number of each member, by penalty and by training set."""
+    def models(self) -> NDArray[np.intp]:
+        """The index of each model, shape (n_penalties, n_training_sets)."""
         shape = len(self.problems), len(self.training_sets)
         return np.arange(shape[0] * shape[1]).reshape(shape)
 
     @property
     def whole(self) -> NDArray[np.intp]:
-        """Numbers of the members that train on all rows, shape (n_penalties,)."""
-        return self.members[:, -1]
+        """Indices of the models that are trained on all rows, shape (n_penalties,)."""
+        return self.models[:, -1]
 
     @property
     def scored(self) -> NDArray[np.intp]:
-        """Numbers of the members that are scored, shape (n_scored, n_penalties)."""
-        return self.members[:, : max(self.members.shape[1] - 1, 1)].T
+        """Indices of the models that are scored, shape (n_scored, n_penalties)."""
+        return self.models[:, : max(self.models.shape[1] - 1, 1)].T
 
     def best_point(self, state: GridState) -> Array:
-        """Return the solution of the best penalty for all rows, as far as it is known."""
+        """Return the current solution on all rows for the best penalty, in solver coordinates."""
         theta = state.joint.trial[self.whole[state.best]]
         return np.asarray((theta * self.problems[state.best].scale).ravel())
 
     def start(self) -> GridState:
-        m, theta = self.members.size, self.first
+        m, theta = self.models.size, self.first
         joint = JointState(
             theta=np.repeat(theta[None], m, axis=0),
             direction=np.zeros((m, *theta.shape)),
@@ -183,47 +187,49 @@ class JointNewton(Solver[GridState]):
         return (self.encoder,)
 
     def ask(self, state: GridState) -> Query[Any]:
-        """Ask for the sums at a few points that are likely to solve members, or for the scores."""
+        """Ask for the sums at a few shared points, or for the scores once all models are done."""
         joint, scored = state.joint, np.sort(self.scored.ravel())
-        unsolved = scored[joint.find_unsolved(self.tol, self.max_iter)[scored]]
+        unsolved = scored[joint.get_unsolved_mask(self.tol, self.max_iter)[scored]]
         first = self.problems[0]
         if not len(unsolved):
             if self.n_folds == 1:
                 return self.leave_one_out(joint)
-            return HeldOutRequest(self.metric, joint.trial[self.scored], first.center)
-        points, share = self._plan(joint, unsolved)
-        asked = (Request(first.loss, at, first.center, 2, gram_share=share) for at in points)
+            return ValidationRequest(self.metric, joint.trial[self.scored], first.center)
+        points, fraction = self._plan(joint, unsolved)
+        asked = (Request(first.loss, at, first.center, 2, gram_share=fraction) for at in points)
         return FoldRequest(tuple(asked), self.n_folds)
 
     def tell(self, state: GridState, query: Query[Any], answer: Any) -> GridState:
         if isinstance(query, FoldRequest):
-            joint = self._move_members(state.joint, query, answer)
+            joint = self._move_models(state.joint, query, answer)
             if not np.all(np.isfinite(joint.value[self.scored])):
                 raise NotFiniteError(
-                    "the objective is not finite at the first point: rescale X, y or "
-                    "sample_weight, whose sums overflow"
+                    "the objective is not finite at the starting point: rescale X, y or "
+                    "sample_weight, because their sums overflow"
                 )
             value = float(joint.value[self.whole[len(self.whole) // 2]])
             return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
         joint, state = state.joint, replace(state, scores=self.metric.value(answer))
         best = self.whole[state.best]
-        is_solved = not joint.find_unsolved(self.tol)[self.scored].any()
+        is_solved = not joint.get_unsolved_mask(self.tol)[self.scored].any()
         reason = check_convergence(is_exact=is_solved, obstacle=MAX_ITER)
         return replace(state, value=float(joint.value[best] - joint.decrease[best]), reason=reason)
 
-    def _move_members(self, state: JointState, request: FoldRequest, found: FoldSums) -> JointState:
-        """Move every unsolved member to the best of the points, and compute its next step."""
+    def _move_models(
+        self, state: JointState, request: FoldRequest, fold_sums: FoldSums
+    ) -> JointState:
+        """Move every unsolved model to the best evaluated point, and compute its next step."""
         points = np.stack([asked.theta for asked in request.requests])
-        share = request.requests[0].gram_share
+        fraction = request.requests[0].gram_share
         trial, new = state.trial, deepcopy(state)
 
         @cache
         def training(point: int, rows: int) -> Statistics:
-            """Add up the sums of a training set at a point, once."""
-            return found.answers[point].add_folds(self.training_sets[rows].folds)
+            """Return the sums of one training set at one of the points."""
+            return fold_sums.answers[point].add_folds(self.training_sets[rows].folds)
 
-        n_sets = self.members.shape[1]
-        for number in np.flatnonzero(state.find_unsolved(self.tol)).tolist():
+        n_sets = self.models.shape[1]
+        for number in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
             penalty, rows = divmod(number, n_sets)
             _, problems, scale = self.training_sets[rows]
             problem = problems[penalty]
@@ -237,12 +243,12 @@ class JointNewton(Solver[GridState]):
             step = None
             if np.isfinite(values[best]):
                 sums = training(best, rows)
-                step = self._step(problem, own[best], trial[number], sums, share, scale)
-            # Near the optimum any point leads there. The one with the smallest gap is best, even if
-            # its objective is not the lowest.
+                step = self._step(problem, own[best], trial[number], sums, fraction, scale)
+            # Near the optimum, a Newton step from any point gets close to it. So a point is also
+            # better if it leaves a smaller gap after the step, even if its objective is not lower.
             is_lower = step is not None and step.value < state.value[number]
             if step is not None and (is_lower or step.left < state.left[number]):
-                new.update_member(number, own[best], step)
+                new.update_model(number, own[best], step)
             elif not (points == trial[number]).all(axis=(1, 2)).any():
                 new.is_alone[number] = True
             elif np.isfinite(state.left[number]):
@@ -253,12 +259,12 @@ class JointNewton(Solver[GridState]):
         return replace(new, gram=np.asarray(training(0, n_sets - 1).gram))
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
-        """Build the request for scores in closed form, from the solution for each penalty."""
+        """Build the request for closed-form leave-one-out scores from each penalty's solution."""
         first, theta, gram = self.problems[0], state.trial[:, 0], state.gram
         center, least, intercepts = first.center, 0.0, np.zeros(len(theta))
         coef = theta
         if first.fit_intercept:
-            # Centre once more: means that are zero to the last bit separate columns and intercept.
+            # Centre the features again: only exactly zero means decouple them from the intercept.
             total = gram[-1, -1]
             shift = gram[:-1, -1] / total
             gram = gram[:-1, :-1] - total * np.outer(shift, shift)
@@ -277,12 +283,12 @@ class JointNewton(Solver[GridState]):
         theta: Array,
         near: Array,
         sums: Statistics,
-        share: float,
+        fraction: float,
         scale: Array | None,
     ) -> _Step:
-        """Compute a member's Newton step from a point, and estimate the gap after it.
+        """Compute a model's Newton step from a point, and estimate the gap after it.
 
-        `near` is a first guess of the point after the step. `TrainingSet` explains `scale`.
+        `near` is an initial guess of the point after the step. See `TrainingSet` for `scale`.
         """
         own = sums
         if scale is not None:
@@ -295,34 +301,37 @@ class JointNewton(Solver[GridState]):
         direction = direction if scale is None else direction / scale
         is_rounding = is_negligible(value, decrease)
         if decrease > value:
-            # The objective is never negative. A step to a negative model value is too long.
+            # The objective is never negative, so a step that predicts a negative value is too long.
             return _Step(direction, value / decrease, value, 0.0, np.nan, is_rounding)
         in_loss, sampling = length2 / problem.multiplier, 0.0
         change2 = float(self._score_change2(in_loss, cast("Array", sums.gram)))
-        if share < 1.0:
-            sampling = 0.5 * in_loss * _sampling_error2(theta.size, share * sums.n_rows)
-        left = problem.multiplier * float(_gap_after(change2, in_loss) + sampling) + rounding
-        left = relative_gap(value, decrease, left if change2 <= 1.0 else np.inf)
-        return _Step(direction, 1.0, value, decrease, left, is_rounding)
+        if fraction < 1.0:
+            sampling = 0.5 * in_loss * _sampling_error2(theta.size, fraction * sums.n_rows)
+        remaining_gap = (
+            problem.multiplier * float(_gap_after(change2, in_loss) + sampling) + rounding
+        )
+        remaining_gap = relative_gap(value, decrease, remaining_gap if change2 <= 1.0 else np.inf)
+        return _Step(direction, 1.0, value, decrease, remaining_gap, is_rounding)
 
     @cached_property
     def _mean_squares(self) -> Array:
-        """Weighted mean squares of centred columns, and of the intercept's: shape (q,)."""
+        """Weighted mean squares of the centred features and the intercept column, shape (q,)."""
         first = self.problems[0]
-        survey, center = first.survey, first.center
-        squares = survey.moment2 - 2.0 * center * survey.moment1 + center**2 * survey.weight
-        squares = np.append(squares, survey.weight) if first.fit_intercept else squares
-        return np.asarray(squares / survey.weight)
+        summary, center = first.summary, first.center
+        squares = summary.moment2 - 2.0 * center * summary.moment1 + center**2 * summary.weight
+        squares = np.append(squares, summary.weight) if first.fit_intercept else squares
+        return np.asarray(squares / summary.weight)
 
     def _score_change2(self, decrement2: Any, gram: Array) -> Any:
-        """Estimate the squared change of scores along a step with this decrement in the loss.
+        """Estimate the squared change in scores for a step with this squared Newton decrement.
 
-        The error of a step, in the norm of the Hessian, is at most half the root of the sum of
-        curvatures times fourth powers of the changes of scores, because the third derivative is at
-        most the second (times the self-concordance). With a kurtosis k of these changes that is
-        ``sqrt(k) lambda^2 / sqrt(curvature) / 2``, with the sum of curvatures over the rows.
+        The loss's third derivative is at most its second derivative times the self-concordance
+        constant. So the error of a step, in the Hessian norm, is at most
+        ``sqrt(sum_i h_i delta_i^4) / 2``, where h_i is the second derivative of row i and delta_i
+        the change in its score. If these changes have kurtosis k, this equals
+        ``sqrt(k) lambda^2 / sqrt(sum_i h_i) / 2``, where lambda is the decrement.
         """
-        # The kurtosis of normal changes is 3. Rows with outliers have more.
+        # Normally distributed changes have a kurtosis of 3. Use more, to allow for outliers.
         kurtosis = 10.0
         concordance = self.problems[0].loss.self_concordance
         outputs = np.diagonal(gram).reshape(-1, len(self._mean_squares))
@@ -330,50 +339,55 @@ class JointNewton(Solver[GridState]):
         curvature = (outputs[:, present] / self._mean_squares[present]).mean(axis=1).min()
         return concordance**2 * kurtosis * decrement2 / max(float(curvature), _TINY)
 
-    def _plan(self, state: JointState, members: NDArray[np.intp]) -> tuple[list[Array], float]:
-        """Choose a few points such that a step from one of them is likely to solve each member.
+    def _plan(self, state: JointState, models: NDArray[np.intp]) -> tuple[list[Array], float]:
+        """Choose a few points so that each model is likely to be solved by a step from one of them.
 
-        If no step will solve a member yet, another member's point also serves if it is nearer than
-        the distance that the member's own step would leave. Returns the points, and the share of
-        the rows for the Hessian, whose sampling error is below the gap that the steps leave anyway.
+        If a model is too far away to be solved in one step, another model's point will also do,
+        provided that it is closer than the error that the model's own step would leave.
+
+        Returns the points and the fraction of the rows to use for the Hessian. The fraction keeps
+        the sampling error below the gap that the steps leave anyway.
         """
         trial = state.trial
-        n_rows, d = self.problems[0].survey.n_rows, trial[0].size
-        # A Hessian of all rows solves a quadratic problem in one step.
+        n_rows, d = self.problems[0].summary.n_rows, trial[0].size
+        # A full Hessian solves a quadratic problem in one step.
         is_quadratic = self.problems[0].loss.self_concordance == 0.0
         least = 1.0 if is_quadratic else 500 * d / n_rows
-        if not np.all(np.isfinite(state.value[members])):
-            return [trial[members[0]]], _round_up_share(least)
-        penalties = members // self.members.shape[1]
+        if not np.all(np.isfinite(state.value[models])):
+            return [trial[models[0]]], _round_up_fraction(least)
+        penalties = models // self.models.shape[1]
         multiplier = np.array([self.problems[penalty].multiplier for penalty in penalties])
-        # The estimates may be too low by a factor of four.
-        allowed = 0.25 * self.tol * np.abs(state.value[members]) / multiplier
-        own = self._distance2(state, state.step[members, None, None] * state.direction[members])
+        # Allow for gap estimates that are too low by a factor of four.
+        allowed = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
+        own = self._distance2(state, state.step[models, None, None] * state.direction[models])
         reach = 0.25 * np.minimum(self._score_change2(own, state.gram), 1.0) * own
-        # The solution for all rows lies amid those of its folds.
-        candidates = np.unique([*members, *self.whole[penalties]])
-        covers = np.empty((len(candidates), len(members)), dtype=bool)
+        # The solution on all rows lies in the middle of the per-fold solutions, so it is a good
+        # candidate.
+        candidates = np.unique([*models, *self.whole[penalties]])
+        covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
-        is_shared = ~state.is_alone[members]
+        is_shared = ~state.is_alone[models]
         for row, candidate in enumerate(candidates):
-            away = self._distance2(state, trial[members] - trial[candidate])
+            away = self._distance2(state, trial[models] - trial[candidate])
             is_enough = _gap_after(self._score_change2(away, state.gram), away) <= allowed
             distance2[row] = away
-            covers[row] = ((is_enough | (away <= reach)) & is_shared) | (members == candidate)
+            covers[row] = ((is_enough | (away <= reach)) & is_shared) | (models == candidate)
         nbytes = 8 * state.gram.size * self.n_folds
         chosen: list[int] = []
         while covers.any() and (not chosen or (len(chosen) + 1) * nbytes <= _LARGEST_ANSWER_BYTES):
             best = int(covers.sum(axis=1).argmax())
             chosen.append(best)
             covers[:, covers[best]] = False
-        to_go = distance2[chosen].min(axis=0) + reach
-        bearable = np.maximum(allowed, _gap_after(self._score_change2(to_go, state.gram), to_go))
-        share = 0.5 * to_go * _sampling_error2(d, n_rows) / np.maximum(bearable, _TINY)
+        remaining2 = distance2[chosen].min(axis=0) + reach
+        tolerable = np.maximum(
+            allowed, _gap_after(self._score_change2(remaining2, state.gram), remaining2)
+        )
+        fraction = 0.5 * remaining2 * _sampling_error2(d, n_rows) / np.maximum(tolerable, _TINY)
         points = [trial[candidates[row]] for row in chosen]
-        return points, _round_up_share(max(float(share.max()), least))
+        return points, _round_up_fraction(max(float(fraction.max()), least))
 
     def _distance2(self, state: JointState, away: Array) -> Array:
-        """Return squared lengths of steps, shape (m, K, q), in the norm of the loss's Hessian."""
+        """Return the squared lengths of (m, K, q) steps in the norm of the loss's Hessian."""
         flat = away.reshape(len(away), -1)
         return np.asarray(np.einsum("ij,ij->i", flat @ state.gram, flat))
 
@@ -381,10 +395,10 @@ class JointNewton(Solver[GridState]):
 def _move_to_minimum(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
 ) -> tuple[Array, float, float, float]:
-    """Minimise the quadratic model of an objective, from a first guess of the minimum.
+    """Minimise the quadratic model of an objective, warm-started from the guess `near`.
 
-    Returns the way there, in coefficients of centred columns, the decrease of the model, the
-    squared length in the norm of the Hessian, and the gap that rounding may leave.
+    Returns the step to the minimiser (in coefficients of centred features), the predicted decrease,
+    the step's squared length in the Hessian norm, and the gap that rounding errors may leave.
     """
     point, gradient = (theta * problem.scale).ravel(), evaluation.gradient
     if not problem.penalty.absolute:
@@ -399,21 +413,21 @@ def _move_to_minimum(
     flat = better - point
     length2 = max(float(flat @ hessian @ flat), 0.0)
     slope = float(gradient @ flat + weights @ (np.abs(better) - np.abs(point)))
-    # In this order of operations, coefficients that become zero are exactly zero.
+    # This order of operations ensures that coefficients that become zero are exactly zero.
     direction = better.reshape(theta.shape) / problem.scale - theta
     return direction, max(-slope - 0.5 * length2, 0.0), length2, 0.0
 
 
 def _sampling_error2(n_coordinates: int, n_rows: float) -> float:
-    """Estimate the squared relative error of a step with a Hessian of randomly drawn rows."""
+    """Estimate the squared relative error of a Newton step that uses a subsampled Hessian."""
     return 4.0 * n_coordinates / n_rows
 
 
-def _round_up_share(share: float) -> float:
-    """Return 1 for more than half of the rows, which cost nearly as much as all."""
-    return share if share < 0.5 else 1.0
+def _round_up_fraction(fraction: float) -> float:
+    """Round a fraction of at least half up to 1, because it costs nearly as much as all rows."""
+    return fraction if fraction < 0.5 else 1.0
 
 
 def _gap_after(change2: Any, decrement2: Any) -> Any:
-    """Estimate the gap after a step: half the squared error, which is half of change times step."""
+    """Estimate the gap after a step as ``error^2 / 2``, with ``error = change * decrement / 2``."""
     return change2 * decrement2 / 8.0

@@ -1,4 +1,4 @@
-"""Executors around another one: for samples, preconditioners, and wrong workers."""
+"""Executor wrappers that add a local subsample, preconditioning, or faulty-worker detection."""
 
 from __future__ import annotations
 
@@ -25,59 +25,64 @@ from dask_dml.linear_model._objective.column_blocks import (
     factor_hessian,
 )
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._objective.queries import SumsOfBlocks, add_trimmed, find_disagreeing
+from dask_dml.linear_model._objective.queries import (
+    PerBlockQuery,
+    add_trimmed,
+    detect_disagreeing_blocks,
+)
 from dask_dml.linear_model._objective.request import Preconditioner, Request
 from dask_dml.linear_model._solvers.minimize import Comparison
 
-_SHOWN = 8  # at most this many blocks of a worker are named
+_MAX_LISTED_BLOCKS = 8  # a message lists at most this many blocks per worker
 
 
 @dataclass(frozen=True, slots=True)
-class KeptSample:
-    """A sample of the rows in this process."""
+class LocalSample:
+    """A subsample of the rows that is held in this process."""
 
-    share: float  # size of the sample over the number of rows
-    executor: Executor  # answers for the sample, with weights that scale its sums to all rows
+    fraction: float  # size of the subsample as a fraction of all rows
+    executor: Executor  # runs queries on the subsample, weighted so that sums estimate all rows
 
 
 class SampledSums(Executor):
-    """Has a sample of the rows in this process, for queries of that share."""
+    """Runs requests on the local subsample if they ask for exactly its fraction of the rows."""
 
-    def __init__(self, inner: Executor, sample: KeptSample) -> None:
+    def __init__(self, inner: Executor, sample: LocalSample) -> None:
         super().__init__(inner)
         self._sample = sample
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
-        if not isinstance(query, Request) or query.share != self._sample.share:
+        if not isinstance(query, Request) or query.share != self._sample.fraction:
             return self.inner.ask(query, round)
         whole = replace(query, share=1.0)
         return replace(self._sample.executor.ask(whole), passes=query.share)
 
 
 class PreconditionedSums(Executor):
-    """Answers requests for preconditioned gradients, if columns lie in several places.
+    """Computes preconditioned gradients when the columns are split across workers.
 
-    Each part factorises the Hessian of its own columns, which never leaves its worker. If the
-    worker is lost, the Hessian is formed again.
+    The Hessian of each column block is factorised on the worker that holds it, and never leaves
+    that worker. If the worker is lost, the Hessian is recomputed.
     """
 
     def __init__(self, inner: Executor) -> None:
         super().__init__(inner)
         self._edges = inner.source.columns.edges
-        self._parts = getattr(inner, "parts", None)  # on a cluster
-        # Name of the preconditioner, and the factors of each part if this process has them.
+        self._parts = getattr(inner, "parts", None)  # only distributed executors have this
+        # These hold the current preconditioner's digest and, in a local fit, each column block's
+        # factor.
         self._name, self._curvature = "", np.empty(0)
         self._factors: tuple[Array, ...] = ()
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Request) or query.preconditioner is None:
             return self.inner.ask(query, round)
-        own, results = query.preconditioner, []
+        preconditioner, results = query.preconditioner, []
         n_tries = 1 + (0 if self._parts is None else self.inner.policy.retries)  # type: ignore[attr-defined]
         while True:
-            if not self._has_factors(own.digest):
-                results.append(self._form(query, own, round))
-                if not self._has_factors(own.digest) and len(results) < n_tries:
+            if not self._has_factors(preconditioner.digest):
+                results.append(self._compute_factors(query, preconditioner, round))
+                if not self._has_factors(preconditioner.digest) and len(results) < n_tries:
                     continue
             phases = PreconditionedPhases(
                 query,
@@ -93,76 +98,85 @@ class PreconditionedSums(Executor):
                     raise
 
     def _has_factors(self, name: str) -> bool:
-        is_there = self._parts is None or self._parts.has_values(name)
-        return self._name == name and is_there
+        is_available = self._parts is None or self._parts.has_values(name)
+        return self._name == name and is_available
 
-    def _form(self, request: Request, own: Preconditioner, round: int) -> RoundResult[Any]:
-        """Form the Hessians of all parts, and factorise them."""
+    def _compute_factors(
+        self, request: Request, preconditioner: Preconditioner, round: int
+    ) -> RoundResult[Any]:
+        """Compute and factorise the Hessian of every column block."""
         phases = HessianPhases(request, self._edges)
         query = PhaseQuery(phases, keeps_parts=True, label="preconditioner")
         formed = self.inner.ask(query, round)
         factorise = [
-            partial(factor_hessian, multiplier=own.multiplier, strength=own.strength[slice(*part)])
+            partial(
+                factor_hessian,
+                multiplier=preconditioner.multiplier,
+                strength=preconditioner.strength[slice(*part)],
+            )
             for part in pairwise(self._edges)
         ]
-        self._name, self._curvature = own.digest, formed.total.curvature
+        self._name, self._curvature = preconditioner.digest, formed.total.intercept_hessian
         if self._parts is None:
             pairs = zip(factorise, formed.total.grams, strict=True)
             self._factors = tuple(one(gram) for one, gram in pairs)
         else:
-            self._parts.reduce_parts(own.digest, factorise)
+            self._parts.reduce_parts(preconditioner.digest, factorise)
         return formed
 
 
 class WorkerComparison(Executor):
-    """Answers a `Comparison`, with the evidence against each worker that was not named before.
+    """Answers a `Comparison` query with the evidence against each newly suspected worker.
 
-    An event names each worker whose gradients disagree with most others. Needs whole rows.
+    It publishes one fault event per worker whose gradients disagree with the majority. The data
+    must be partitioned by rows only.
     """
 
     def __init__(self, inner: Executor, problem: Problem, run_id: str) -> None:
         super().__init__(inner)
-        # This makes the entries of a gradient comparable. They have a last one for the width of the
-        # loss, if that is estimated.
+        # Dividing by this scale makes the entries of a gradient comparable. If the width of the
+        # loss is estimated too, gradients have one extra entry for it.
         self._scale = np.append(problem.scale, np.ones(int(isinstance(problem, WidthProblem))))
         self._run_id = run_id
-        self._named: set[str] = set()
+        self._reported: set[str] = set()
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if not isinstance(query, Comparison):
             return self.inner.ask(query, round)
         result = self._estimate(query.request, round)
-        found = [fault.evidence for fault in result.faults if fault.kind == DISAGREE]
-        return replace(result, total=found)
+        evidence = [fault.evidence for fault in result.faults if fault.kind == DISAGREE]
+        return replace(result, total=evidence)
 
     def _estimate(self, request: Request, round: int) -> RoundResult[Any]:
-        """Estimate sums by trimmed means over blocks, and report blocks that disagree."""
-        found: RoundResult[Any] = self.inner.ask(SumsOfBlocks(request), round)
-        sums = found.total
-        disagreeing = find_disagreeing(sums, self._scale)
+        """Estimate the sums by trimmed means over blocks, and report the blocks that disagree."""
+        result: RoundResult[Any] = self.inner.ask(PerBlockQuery(request), round)
+        sums = result.total
+        disagreeing = detect_disagreeing_blocks(sums, self._scale)
         by_worker: dict[str, list[int]] = {}
         for block in disagreeing.tolist():
             by_worker.setdefault(sums.workers[block], []).append(block)
-        new = [
+        events = [
             self._report(worker, blocks)
             for worker, blocks in by_worker.items()
-            if worker not in self._named
+            if worker not in self._reported
         ]
-        self._named |= by_worker.keys()
+        self._reported |= by_worker.keys()
         total = add_trimmed(sums, disagreeing, self._scale)
-        return replace(found, total=total, faults=(*found.faults, *new))
+        return replace(result, total=total, faults=(*result.faults, *events))
 
     def _report(self, worker: str, blocks: Sequence[int]) -> FaultEvent:
-        shown = ", ".join(map(str, blocks[:_SHOWN])) + (", ..." if len(blocks) > _SHOWN else "")
+        shown = ", ".join(map(str, blocks[:_MAX_LISTED_BLOCKS])) + (
+            ", ..." if len(blocks) > _MAX_LISTED_BLOCKS else ""
+        )
         evidence = f"gradients from {worker} (blocks {shown}) disagree with those of most blocks"
-        action = "trimmed means leave them out"
+        action = "excluded them from the trimmed mean"
         event = FaultEvent(time.time(), DISAGREE, worker, evidence, action, run=self._run_id)
         self.publish(event)
         return event
 
 
 class TrimmedMean(WorkerComparison):
-    """Answers every `Request` by trimmed means over blocks."""
+    """Aggregates every `Request` by trimmed means over blocks, which tolerates faulty workers."""
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if isinstance(query, Request):
@@ -171,14 +185,17 @@ class TrimmedMean(WorkerComparison):
 
 
 class NotFiniteError(Exception):
-    """The numbers of a fit overflow, by the data or by a faulty worker."""
+    """A fit produced non-finite values, because of either the data or a faulty worker."""
 
 
 @contextmanager
 def blaming_workers(
     executor: Executor, n_columns: int, otherwise: type[DaskDMLError]
 ) -> Iterator[None]:
-    """Turn a `NotFiniteError` into an error that names faulty workers, or else into another one."""
+    """Convert a `NotFiniteError` into a `FitError` that names the faulty workers.
+
+    If no worker is at fault, the message is raised as the error type `otherwise`.
+    """
     try:
         yield
     except NotFiniteError as error:
@@ -187,10 +204,10 @@ def blaming_workers(
 
 
 def check_workers(executor: Executor, n_columns: int) -> None:
-    """Raise a `FitError` that names the workers whose numbers are not finite, if there are any."""
+    """Raise a `FitError` that names any workers that return non-finite gradients."""
     at_zero = Request(SquaredLoss(), np.zeros((1, n_columns + 1)), np.zeros(n_columns), 1)
-    if faulty := executor.ask(SumsOfBlocks(at_zero)).total.spoilt_workers:
+    if faulty := executor.ask(PerBlockQuery(at_zero)).total.non_finite_workers:
         raise FitError(
-            f"gradients from {', '.join(faulty)} are not finite, not even where all coefficients "
-            "are 0: look at these workers and their memory"
+            f"gradients from {', '.join(faulty)} are not finite, even when all coefficients "
+            "are 0: check these workers and their memory"
         )

@@ -1,14 +1,15 @@
-r"""Newton steps, and upper bounds of the gap: how far the objective is above its optimum.
+"""Newton steps, and upper bounds on the optimality gap (objective minus optimum).
 
-The relative gap that a fit reports is proven, not estimated. Four facts bound it:
+The relative gap that a fit reports is a proven bound, not an estimate. It rests on four facts:
 
-* The Hessian of a self-concordant loss changes slowly, so one Newton step bounds the gap
+* The Hessian of a self-concordant loss changes slowly, so the Newton decrement bounds the gap
   (`newton_step`).
-* A penalty makes the objective strongly convex, so the gradient bounds the gap (`gradient_gap`,
-  `penalised_gap`). A few more points complete this bound if intercepts are not penalised
+* An L2 penalty makes the objective strongly convex, so the gradient bounds the gap (`gradient_gap`,
+  `penalised_gap`). If the intercepts are unpenalised, a few more evaluations complete this bound
   (`GapCertificate`).
-* The Hessian of some rows is below that of all rows (`lower_bound_gap`).
-* A dual point bounds the gap with an L1 penalty, from gradients alone (`bound_decrease`).
+* The Hessian of a subset of the rows is a lower bound on the full Hessian (`lower_bound_gap`).
+* With an L1 penalty, the gradient alone yields a dual point and so a duality gap
+  (`bound_decrease`).
 
 See Bach 2010, and Sun & Tran-Dinh 2019 for generalised self-concordant functions.
 """
@@ -30,27 +31,27 @@ from dask_dml.linear_model._solvers.protocol import ROUNDING, Goal, Minimiser, S
 
 _EPS = float(np.finfo(np.float64).eps)
 _NOISE = 16.0 * _EPS  # relative rounding error of a Hessian's entries, which are sums over rows
-# Collinear columns have a curvature below this share of the largest one. The rounding errors of
-# equal values add up: with a million rows they reach 1e-11.
+# Eigenvalues below this fraction of the largest one indicate collinear features. Rounding errors
+# accumulate when equal values are summed, and reach 1e-11 with a million rows.
 _COLLINEAR = 1e-10
-# Collinear columns never have a larger squared slope along a flat direction, relative to the
-# objective.
-_STEEP = 1e-10
+# If a direction is flat only because features are collinear, the squared slope along it is never
+# more than this fraction of the objective.
+_MAX_COLLINEAR_SLOPE2 = 1e-10
 
 
 class NewtonStep(NamedTuple):
-    """A Newton step and the gaps that it proves."""
+    """A Newton step, with bounds on the gap before and after it."""
 
     direction: Array  # shape (d,)
     decrement2: float  # squared Newton decrement, ``g^T H^-1 g``
-    gap: float  # upper bound of (value - optimum) before the step; inf if there is none
-    gap_after: float  # the bound after the whole step
+    gap: float  # upper bound on (value - optimum) before the step; inf if none is known
+    gap_after: float  # the same bound after the full step
 
 
 def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) -> NewtonStep:
     """Compute the Newton step and bound the gap before and after it.
 
-    The evaluation has a Hessian. For `point`, see `newton_direction`.
+    `evaluation` must include the Hessian. See `newton_direction` for `point`.
     """
     assert evaluation.hessian is not None
     hessian, concordance = evaluation.hessian, goal.self_concordance
@@ -59,12 +60,13 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
     if concordance == 0.0:
         return NewtonStep(direction, decrement2, 0.5 * decrement2 + rounding, rounding)
     if not np.isfinite(concordance):
-        # The loss has kinks in its slope, so only the penalty bounds the gap.
+        # The loss has no continuous second derivative, so only the penalty can bound the gap.
         bound = _strong_gap(evaluation.gradient, goal.convexity)
         return NewtonStep(direction, decrement2, bound, np.inf)
     by_penalty = penalised_gap(evaluation, goal)
     extent = np.tile(goal.row_extent, len(hessian) // len(goal.row_extent))
-    # A larger bound is still a bound, and it keeps the scaled eigenvalues above rounding.
+    # Raising the extents keeps them valid upper bounds, and keeps the scaled eigenvalues above
+    # rounding error.
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     square = bound_row_square(goal)
     needed = concordance**2 * square * decrement2
@@ -72,10 +74,12 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
     if square < len(goal.row_extent):
-        # `contracted_gap` needs less after a short step. With dense rows steps are rarely short.
+        # After a short step, `contracted_gap` gives a bound with a smaller eigenvalue. This is only
+        # tried for sparse rows, because steps on dense rows are rarely short enough.
         needed *= min(change, 1.0) ** 2
     least = 0.0
-    # The diagonal shows where the least eigenvalue cannot be large enough for a bound.
+    # No eigenvalue bound can exceed the smallest diagonal entry, so skip the computation if that
+    # entry is already too small.
     if (np.diagonal(hessian) / extent**2).min() > needed or goal.null is not None:
         least = bound_least_eigenvalue(hessian, extent, goal.null)
     if least <= 0.0:
@@ -91,7 +95,7 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
     """Compute the Newton step from a point, and bound the relative gap before and after it.
 
-    A gap is nan if there is no bound.
+    Either gap is nan if it cannot be bounded.
     """
     value = evaluation.value
     if goal.self_concordance > 0.0:
@@ -99,8 +103,11 @@ def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> New
         gap, gap_after = (relative_gap(value, step.gap, bound) for bound in step[2:])
     else:
         step = newton_step(evaluation, goal, point)
-        left = value - 0.5 * step.decrement2
-        gap, gap_after = (quadratic_gap(point, evaluation, left, own, goal) for own in step[2:])
+        predicted = value - 0.5 * step.decrement2
+        gap, gap_after = (
+            quadratic_gap(point, evaluation, predicted, absolute_gap, goal)
+            for absolute_gap in step[2:]
+        )
     return step._replace(gap=gap, gap_after=gap_after)
 
 
@@ -110,24 +117,24 @@ def newton_direction(
     point: Array | None = None,
     norm_weights: Array | float = 1.0,
 ) -> tuple[Array, float]:
-    """Solve for the Newton direction, and bound the gap that rounding leaves after the step.
+    """Solve for the Newton direction, and bound the gap that remains due to rounding errors.
 
-    The Hessian is scaled to a unit diagonal, so that the units of the columns do not matter. The
-    gap is inf if the gradient does not vanish along the null space of the Hessian. For a quadratic
-    function with several minima, the step from `point` (zero by default) leads to the one that
-    `norm_weights` describe; see `Goal`.
+    The Hessian is scaled to a unit diagonal, so the units of the features do not matter. The gap is
+    inf if the gradient has a component in the null space of the Hessian. If a quadratic has several
+    minimisers, the step from `point` (zero by default) leads to the one of minimum weighted norm;
+    see `Goal.norm_weights`.
     """
     hessian = cast("Array", evaluation.hessian)
     scaled, root = _with_unit_diagonal(hessian)
     gradient = evaluation.gradient / root
     norm = float(np.abs(scaled).sum(axis=0).max())
-    found = _solve_by_cholesky(scaled, norm, gradient)
-    if found is not None:
-        solution, least = found
+    solved = _solve_by_cholesky(scaled, norm, gradient)
+    if solved is not None:
+        solution, least = solved
         return -solution / root, _rounding_gap(norm, solution, least)
     values, vectors = scipy.linalg.eigh(scaled)
-    # Eigenvalues below this share of the largest one are rounding errors, or tell columns apart by
-    # their last digits alone.
+    # Eigenvalues below this fraction of the largest one are rounding errors, or come from features
+    # that differ only in their last digits.
     tolerance = len(values) * _EPS * 16.0
     steep = values > tolerance * values[-1]
     flat, basis = vectors[:, ~steep], vectors[:, steep]
@@ -136,18 +143,19 @@ def newton_direction(
     noise = 4.0 * _NOISE * norm
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
     if np.linalg.norm(slope) > noise:
-        if not is_quadratic and slope @ slope > _STEEP * abs(evaluation.value):
-            # The point is so far out that misclassified rows have no curvature. Polyak's step uses
-            # that the objective is nowhere below zero. A smaller slope comes from columns that are
-            # collinear but for their last digits, which are not worth large coefficients.
+        if not is_quadratic and slope @ slope > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
+            # The point is so far from the optimum that misclassified rows have no curvature. Take a
+            # Polyak step, with zero as the lower bound on the objective. A smaller slope would come
+            # from features that are collinear up to their last digits, which do not justify large
+            # coefficients.
             solution = solution + flat @ slope * (evaluation.value / float(slope @ slope))
         return -solution / root, np.inf
     null = np.where(np.abs(flat) > tolerance, flat, 0.0) / root[:, None]
     direction = _minimise_norm(-solution / root, null, point, norm_weights)
     gap = _rounding_gap(norm, solution, float(values[steep].min(initial=np.inf)))
     if is_quadratic:
-        # A slope within the noise may be real, along columns that are not quite collinear. Their
-        # curvature is at least 1e-15.
+        # A slope below the noise level may still be real if features are not exactly collinear. The
+        # curvature in such a direction is at least 1e-15.
         gap += noise**2 / (2.0 * 1e-15)
     return direction, gap
 
@@ -155,12 +163,13 @@ def newton_direction(
 def _minimise_norm(
     direction: Array, null: Array, point: Array | None, norm_weights: Array | float
 ) -> Array:
-    """Remove the part in the null space, shape (d, m), that adds to the norm of the solution."""
+    """Shift the direction within the null space, shape (d, m), to minimise the solution's norm."""
     weights = np.broadcast_to(norm_weights, direction.shape)[:, None]
     lengths = np.linalg.norm(weights * null, axis=0)
     null = null[:, lengths > 0.0] / lengths[lengths > 0.0]
     start = 0.0 if point is None else point
-    # The second pass removes the rounding of the first, which is large for very different weights.
+    # The second pass removes the rounding error of the first, which is large if the weights differ
+    # by orders of magnitude.
     for _ in range(2):
         end = weights[:, 0] * (start + direction)
         direction = direction - null @ scipy.linalg.lstsq(weights * null, end)[0]
@@ -168,12 +177,12 @@ def _minimise_norm(
 
 
 def _rounding_gap(norm: float, solution: Array, least_eigenvalue: float) -> float:
-    """Bound the gap that the rounding of a matrix of this norm leaves after the solution."""
+    """Bound the gap that remains after solving with a rounded matrix of the given norm."""
     return (_NOISE * norm * float(np.linalg.norm(solution))) ** 2 / (2.0 * least_eigenvalue)
 
 
 def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array, float] | None:
-    """Return the solution and about the least eigenvalue, or None for a singular matrix."""
+    """Return the solution and an estimate of the smallest eigenvalue; None if singular."""
     try:
         factor = scipy.linalg.cholesky(matrix, lower=True)
     except scipy.linalg.LinAlgError:
@@ -188,12 +197,12 @@ def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array
 def quadratic_gap(
     point: Array, evaluation: Evaluation, value: float, gap: float, goal: Goal
 ) -> float:
-    """Bound the relative gap of least squares after a step.
+    """Bound the relative gap of a least-squares problem after a step.
 
-    The evaluation, with a Hessian, is that at `point`, before the step. `value` is the objective
-    after the step by the model, and `gap` the absolute bound there. The result is nan if the step
-    leaves so little of the objective that it is lost in rounding. An evaluation after the step then
-    gives the bound.
+    `evaluation` is taken at `point`, before the step, and includes the Hessian. `value` is the
+    predicted objective after the step, and `gap` the absolute bound there. The result is nan if
+    `value` is below the rounding error of the objective before the step. Another evaluation after
+    the step then provides the bound.
     """
     predictions = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
     errors = len(point) * (4.0 * _EPS) ** 2 * (goal.target_square + predictions)
@@ -206,28 +215,30 @@ def quadratic_gap(
 
 
 def is_unresolved(value: float, before: float) -> bool:
-    """Whether an objective after a step is lost in the rounding of the objective before it."""
+    """Whether the objective after a step is below the rounding error of the one before it."""
     return value <= ROUNDING * before
 
 
-def lower_bound_gap(evaluation: Evaluation, share: float, goal: Goal) -> float:
-    """Bound the relative gap with a Hessian that was scaled up from some rows; nan without a bound.
+def lower_bound_gap(evaluation: Evaluation, fraction: float, goal: Goal) -> float:
+    """Bound the relative gap using a subsampled Hessian; return nan if it gives no bound.
 
-    No row has negative curvature. So the Hessian of some rows, not scaled up, is below that of all
-    rows, and its bounds hold. `share` is the factor that takes the Hessian there.
+    Every row contributes a positive semidefinite term. So the plain sum over a subset of the rows
+    is a lower bound on the full Hessian, and bounds derived from it remain valid. The Hessian in
+    `evaluation` has been scaled up to all rows; multiplying it by `fraction` undoes that.
     """
     assert evaluation.hessian is not None
-    # `penalised_gap` needs the exact Hessian. Without convexity it gives no bound.
+    # `penalised_gap` needs the exact Hessian, so disable it by setting the convexity to zero.
     goal = replace(goal, convexity=np.zeros_like(evaluation.gradient))
-    step = newton_step(replace(evaluation, hessian=share * evaluation.hessian), goal)
+    step = newton_step(replace(evaluation, hessian=fraction * evaluation.hessian), goal)
     return relative_gap(evaluation.value, step.gap, step.gap)
 
 
 def relative_gap(value: float, gap: float, gap_after: float) -> float:
-    """Convert absolute bounds before and after a step to the relative gap after it.
+    """Convert absolute bounds before and after a step into a relative gap after the step.
 
-    The objective after the step is only known to be above ``value - gap``. The result includes the
-    rounding of the sums. It is at most about 1, as no objective is negative.
+    The objective after the step is only known to be at least ``value - gap``. The result includes
+    the rounding error of the sums, and is capped at about 1 because the objective is never
+    negative.
     """
     if not np.isfinite(gap_after):
         return np.nan
@@ -236,49 +247,53 @@ def relative_gap(value: float, gap: float, gap_after: float) -> float:
 
 
 def _strong_gap(gradient: Array, convexity: Array) -> float:
-    """Bound (value - optimum) by strong convexity; inf if some coordinate has none."""
+    """Bound (value - optimum) by strong convexity; inf if any coordinate is unpenalised."""
     if np.any(convexity <= 0.0):
         return np.inf
     return 0.5 * float(np.sum(gradient**2 / convexity))
 
 
 def gradient_gap(value: float, gradient: Array, goal: Goal) -> float:
-    """Bound the relative gap by the gradient alone; nan if something is not penalised."""
+    """Bound the relative gap from the gradient alone; nan if any coordinate is unpenalised."""
     gap = _strong_gap(gradient, goal.convexity)
     return relative_gap(value, gap, gap)
 
 
-def is_certain(value: float, gradient: Array, expected: float, goal: Goal) -> bool:
-    """Whether the penalty proves a gap of `goal.tol_by_penalty` along the penalised coordinates.
+def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal) -> bool:
+    """Whether strong convexity certifies `goal.tol_by_penalty` for the penalised coordinates.
 
-    A gap certificate bounds the rest, along the free intercepts. It is small if the decrease that
-    the solver still expects is.
+    `GapCertificate` later bounds the contribution of the unpenalised intercepts. That contribution
+    is small if `expected`, the decrease that the solver still predicts, is small.
     """
-    held = goal.convexity > 0.0
-    gap = _strong_gap(gradient[held], goal.convexity[held])
+    is_penalised = goal.convexity > 0.0
+    gap = _strong_gap(gradient[is_penalised], goal.convexity[is_penalised])
     return gap + 10.0 * expected <= goal.tol_by_penalty * value
 
 
-@np.errstate(over="ignore")  # an infinite bound is one too
+@np.errstate(over="ignore")  # an overflow gives inf, which is still a valid bound
 def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
-    """Bound (value - optimum) by the penalty, if only the intercepts are not penalised.
+    """Bound (value - optimum) by strong convexity when only the intercepts are unpenalised.
 
-    The evaluation has the Hessian of all rows, and the self-concordance is finite. The bound is inf
-    if more than the intercepts is not penalised, or if they are far from their optimum.
+    `evaluation` must include the Hessian of all rows, and the self-concordance constant must be
+    finite. The bound is inf if other coordinates are unpenalised too, or if the intercepts are far
+    from their optimum.
     """
     hessian, gradient = cast("Array", evaluation.hessian), evaluation.gradient
     convexity = np.broadcast_to(goal.convexity, gradient.shape)
     is_free = convexity == 0.0
-    held = ~is_free
+    is_penalised = ~is_free
     if not is_free.any():
         return _strong_gap(gradient, convexity)
     n_terms = len(goal.row_extent)
     if not np.array_equal(np.flatnonzero(is_free), np.arange(n_terms - 1, len(gradient), n_terms)):
         return np.inf
-    own, across = hessian[np.ix_(is_free, is_free)], hessian[np.ix_(held, is_free)]
-    values, vectors = scipy.linalg.eigh(own)
-    # The intercept of a class without weight goes to infinity. The curvature that is left bounds
-    # the decrease that is left.
+    intercept_hessian, cross_terms = (
+        hessian[np.ix_(is_free, is_free)],
+        hessian[np.ix_(is_penalised, is_free)],
+    )
+    values, vectors = scipy.linalg.eigh(intercept_hessian)
+    # The intercept of a class with zero weight diverges. Along such a direction, the remaining
+    # curvature bounds the remaining decrease.
     is_far = values <= 1e-11 * values[-1]
     slopes = np.abs(vectors[:, is_far].T @ gradient[is_free])
     extent = float(goal.row_extent[-1])
@@ -292,26 +307,30 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     a = M * float(np.linalg.norm(slope))
     if not a < 1.0:
         return np.inf
-    weight = np.sqrt(convexity[held])
-    whitened = (across @ root) / weight[:, None]
+    weight = np.sqrt(convexity[is_penalised])
+    whitened = (cross_terms @ root) / weight[:, None]
     row = float(np.linalg.norm(goal.row_extent[:-1] / weight[: n_terms - 1]))
     r = -float(np.log1p(-a))
-    # For small r the closed form cancels. The last factor covers the rest of the series.
+    # For small r the closed form suffers from cancellation, so use its series. The last factor
+    # bounds the truncated terms.
     curved = 0.5 * r**2 * (1.0 + r) if r < 1e-2 else float(np.expm1(r)) - r
     bent = float(np.linalg.norm(whitened)) / M + goal.self_concordance * row / M**2
-    left = float(np.linalg.norm(gradient[held] / weight - whitened @ slope)) + bent * curved
-    return self_concordant_gaps(a)[0] / M**2 + 0.5 * left**2 + beyond
+    gradient_norm = (
+        float(np.linalg.norm(gradient[is_penalised] / weight - whitened @ slope)) + bent * curved
+    )
+    return self_concordant_gaps(a)[0] / M**2 + 0.5 * gradient_norm**2 + beyond
 
 
 def self_concordant_gaps(a: float) -> tuple[float, float]:
     """Bound the gap before and after a Newton step, in units of ``1 / M^2``; see `newton_step`.
 
-    Both bounds are inf unless a, M times the Newton decrement, is below 1.
+    `a` is M times the Newton decrement. Both bounds are inf unless ``a < 1``.
     """
     if not a < 1.0:
         return np.inf, np.inf
     if a < 1e-2:
-        # For small a the closed forms cancel. The last factors cover the rest of the series.
+        # For small a the closed forms suffer from cancellation, so use their series. The factor
+        # 1.02 bounds the truncated terms.
         gap = a**2 / 2 + a**3 / 6 + a**4 / 12 * 1.02
         return gap, a**3 / 3 + a**4 / 8 * 1.02
     gap = a + (1.0 - a) * float(np.log1p(-a))
@@ -319,7 +338,7 @@ def self_concordant_gaps(a: float) -> tuple[float, float]:
 
 
 def bound_row_square(goal: Goal) -> float:
-    """Bound the sum of squares of a row's entries, each relative to the bound of its column."""
+    """Bound the squared norm of any row, with each entry divided by its column's extent."""
     n_terms = len(goal.row_extent)
     extent = np.where(goal.row_extent > 0.0, goal.row_extent, np.inf)
     n_stored = n_terms if goal.n_stored is None else goal.n_stored
@@ -332,7 +351,7 @@ def bound_score_change(
     n_stored: int | None = None,
     implied_extent: Array | float = 0.0,
 ) -> float:
-    """Bound the norm of the change that a direction, shape (K * q,), makes to any row's scores.
+    """Bound how much a step, shape (K * q,), can change any row's scores, in Euclidean norm.
 
     See `Goal` for the other arguments.
     """
@@ -344,15 +363,16 @@ def bound_score_change(
 
 
 def contracted_gap(M: float, decrement: float, change: float) -> float:
-    """Bound the gap after a Newton step by the change of the Hessian along it.
+    """Bound the gap after a Newton step from how much the Hessian can change along the step.
 
-    For M and the decrement, see `newton_step`. `change` is the self-concordance of the loss times
-    the largest change of a row's score.
+    See `newton_step` for M and the decrement. `change` is the self-concordance constant of the loss
+    times the largest change in any row's score.
     """
     if not change < 10.0:
         return np.inf
     half = float(np.exp(0.5 * change))
-    # For a small change the closed form cancels. The last term covers the rest of the series.
+    # For a small change the closed form suffers from cancellation, so use its series. The last term
+    # also bounds the truncated ones.
     short = 0.5 * change * (1.0 + change / 3.0 + change**2 / 11.0)
     factor = short if change < 1e-2 else (float(np.expm1(change)) - change) / change
     gap, _ = self_concordant_gaps(M * half * half * factor * decrement)
@@ -360,30 +380,30 @@ def contracted_gap(M: float, decrement: float, change: float) -> float:
 
 
 def bound_decrease(
-    point: Array, gradient: Array, absolute: Array, convexity: Array, ceiling: float
+    point: Array, gradient: Array, l1_weights: Array, convexity: Array, ceiling: float
 ) -> float:
-    """Bound how far a convex objective with an L1 penalty can fall from a point.
+    """Bound how much a convex, L1-penalised objective can still decrease from a point.
 
-    The gradient is that of the smooth part, and `convexity` a diagonal that is a lower bound of its
-    Hessian everywhere. `absolute` has the L1 weights of the coordinates. `ceiling` is an upper
-    bound of the L1 penalty at the optimum. Losses and penalties are not negative, so any value of
-    the objective is one.
+    `gradient` belongs to the smooth part, and `convexity` is a global diagonal lower bound on that
+    part's Hessian. `l1_weights` holds the L1 weight of each coordinate. `ceiling` is an upper bound
+    on the L1 penalty at the optimum. Losses and penalties are non-negative, so any value of the
+    objective will do.
 
-    The result is inf if a coordinate has a slope, but neither a weight nor convexity.
+    The result is inf if a coordinate has a nonzero gradient but neither an L1 nor an L2 penalty.
     """
-    is_curved, is_weighted = convexity > 0.0, absolute > 0.0
+    is_curved, is_weighted = convexity > 0.0, l1_weights > 0.0
     bounds = [
-        _bound_by_convexity(point, gradient, absolute, convexity, curved)
-        + _bound_by_scaling(point, gradient, absolute, ceiling, ~curved)
+        _bound_by_convexity(point, gradient, l1_weights, convexity, curved)
+        + _bound_by_scaling(point, gradient, l1_weights, ceiling, ~curved)
         for curved in (is_curved, is_curved & ~is_weighted)
     ]
     return max(min(bounds), 0.0)
 
 
 def _bound_by_convexity(
-    point: Array, gradient: Array, absolute: Array, convexity: Array, part: NDArray[np.bool_]
+    point: Array, gradient: Array, l1_weights: Array, convexity: Array, part: NDArray[np.bool_]
 ) -> float:
-    x, g, weight, P = point[part], gradient[part], absolute[part], convexity[part]
+    x, g, weight, P = point[part], gradient[part], l1_weights[part], convexity[part]
     aim = x - g / P
     lowest = np.sign(aim) * np.maximum(np.abs(aim) - weight / P, 0.0)
     step = lowest - x
@@ -391,9 +411,9 @@ def _bound_by_convexity(
 
 
 def _bound_by_scaling(
-    point: Array, gradient: Array, absolute: Array, ceiling: float, part: NDArray[np.bool_]
+    point: Array, gradient: Array, l1_weights: Array, ceiling: float, part: NDArray[np.bool_]
 ) -> float:
-    x, g, weight = point[part], gradient[part], absolute[part]
+    x, g, weight = point[part], gradient[part], l1_weights[part]
     if not len(x):
         return 0.0
     is_weighted = weight > 0.0
@@ -401,34 +421,39 @@ def _bound_by_scaling(
         return np.inf
     excess = np.max(np.abs(g[is_weighted]) / weight[is_weighted] - 1.0, initial=0.0)
     slack = float(np.sum(weight * np.abs(x) + g * x))
-    # 1e-13 covers the rounding of the gradient, relative to the weights.
+    # The 1e-13 allows for the rounding error of the gradient, relative to the L1 weights.
     return slack + (float(excess) + 1e-13) * ceiling
 
 
-# -- a certificate by gradients alone -------------------------------------------------------------
+# -- a certificate from gradients alone -----------------------------------------------------------
 
 
 @dataclass(frozen=True, kw_only=True)
 class GapCertificateState(SolverState):
-    """State of `GapCertificate`, with a row for each evaluated point."""
+    """State of `GapCertificate`. The first three arrays have one row per evaluated point."""
 
     values: Array
     gradients: Array
-    offsets: Array  # positions relative to `point`, along the free directions
-    slopes: Array  # slopes of the mean model along the free directions
-    offset: Array  # position of the next point
-    radius: float = 0.0  # distance of the next point from the mean of the earlier ones
+    offsets: Array  # offsets from `point`, in the basis of unpenalised directions
+    slopes: Array  # slopes of the averaged lower model along those directions
+    offset: Array  # offset of the next point to evaluate
+    radius: float = 0.0  # distance of the next point from the weighted mean of earlier ones
 
 
 @dataclass(frozen=True, eq=False)
 class GapCertificate(Minimiser[GapCertificateState]):
-    """Bounds the gap at a point that a gradient method has found, and keeps the point."""
+    """Bounds the gap at the result of a first-order method, without moving the point.
+
+    Each evaluated point gives a lower model of the objective. Points are added along the
+    unpenalised ("free") directions until a weighted average of these models is flat along all of
+    them. See `docs/solvers.md`.
+    """
 
     goal: Goal
     # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients do not.
     # Shape (d,).
-    absolute: Array
-    # Orthonormal directions that no penalty holds; see `Problem.free_directions`. Shape (f, d).
+    l1_weights: Array
+    # Orthonormal basis of the unpenalised directions, shape (f, d); see `Problem.free_directions`.
     free: Array
     name: str = "gap-certificate"
 
@@ -444,17 +469,18 @@ class GapCertificate(Minimiser[GapCertificateState]):
         )
 
     def ask(self, state: GapCertificateState) -> Ask:
-        """Ask for the gradient at the point, then at points along the free directions."""
+        """Ask for the gradient at the point itself, then at offsets along the free directions."""
         return Ask(state.point + state.offset @ self.free, 1)
 
     def tell(self, state: GapCertificateState, evaluation: Evaluation) -> GapCertificateState:
-        """Bound the gap, or choose another point."""
+        """Bound the gap if the points so far suffice; otherwise choose another point."""
         if not np.isfinite(evaluation.value):
             nearer = state.offset - 0.7 * (state.offset - state.offsets[-1])
             return replace(state, offset=nearer, radius=0.3 * state.radius)
         first = not np.isfinite(state.value)
         slopes = self.free @ evaluation.gradient
-        # The curvature is at most about one, so this leads beyond the minimum, or nearly so.
+        # The curvature is at most about 1, so a step of this length passes the minimum, or nearly
+        # reaches it.
         radius = 2.0 * float(np.linalg.norm(slopes)) if first else state.radius
         if float(slopes @ state.slopes) > 0.0:
             radius *= 2.0
@@ -469,7 +495,7 @@ class GapCertificate(Minimiser[GapCertificateState]):
         return self._certify(state)
 
     def _certify(self, state: GapCertificateState) -> GapCertificateState:
-        """Bound the gap, if a mean of the models is flat along the free directions."""
+        """Bound the gap if an average of the lower models is flat along the free directions."""
         slopes = state.gradients @ self.free.T
         weights = _minimise_mean(slopes)
         mean = weights @ slopes
@@ -480,7 +506,7 @@ class GapCertificate(Minimiser[GapCertificateState]):
             heights = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
             gradient = np.where(self.free.any(axis=0), 0.0, weights @ state.gradients)
             gap = max(value - float(weights @ heights), 0.0)
-            gap += bound_decrease(state.point, gradient, self.absolute, convexity, value)
+            gap += bound_decrease(state.point, gradient, self.l1_weights, convexity, value)
             state = replace(state, gap=relative_gap(value, gap, gap))
         if is_flat or len(slopes) >= 20 + 10 * len(self.free):
             return self.goal.check(state, is_exact=True)
@@ -489,11 +515,12 @@ class GapCertificate(Minimiser[GapCertificateState]):
 
 
 def _minimise_mean(vectors: Array) -> Array:
-    """Return weights, shape (m,), that give vectors of shape (m, f) the mean of least norm."""
+    """Return the convex weights, shape (m,), that give the (m, f) vectors the shortest mean."""
     largest = float(np.abs(vectors).max())
     if largest == 0.0 or len(vectors) == 1:
         return np.full(len(vectors), 1.0 / len(vectors))
-    # The last row asks for weights that sum to 1. The solution meets it up to a factor.
+    # The last equation makes the weights sum to 1. The least-squares solution satisfies it only up
+    # to a factor, so the weights are normalised afterwards.
     conditions = np.vstack([vectors.T / largest, np.ones(len(vectors))])
     weights, _ = scipy.optimize.nnls(conditions, np.append(np.zeros(vectors.shape[1]), 1.0))
     return np.asarray(weights / weights.sum())
@@ -502,7 +529,7 @@ def _minimise_mean(vectors: Array) -> Array:
 def null_directions(hessian: Array) -> Array:
     """Return a basis of the directions that change no score, shape (d, m).
 
-    The Hessian is that of a constant model, whose rows all have the same curvature.
+    `hessian` must be taken at a constant model, where all rows have the same curvature.
     """
     scaled, root = _with_unit_diagonal(hessian)
     values, vectors = scipy.linalg.eigh(scaled)
@@ -510,9 +537,9 @@ def null_directions(hessian: Array) -> Array:
 
 
 def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
-    """Find the coordinates along which a gradient points most where the Hessian is singular.
+    """Return the coordinates that dominate the gradient's part in the Hessian's null space.
 
-    Their columns differ from sums of others in their last digits only.
+    Their features are linear combinations of other features, up to the last few digits.
     """
     scaled, root = _with_unit_diagonal(cast("Array", evaluation.hessian))
     values, vectors = scipy.linalg.eigh(scaled)
@@ -523,7 +550,7 @@ def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
 
 
 def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:
-    """Scale a Hessian to a unit diagonal, and return the roots of its own diagonal too."""
+    """Scale a Hessian to a unit diagonal; also return the square roots of the original diagonal."""
     diagonal = np.diagonal(hessian)
     root = np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0))
     scaled = hessian / root[:, None] / root
@@ -532,11 +559,11 @@ def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:
 
 
 def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = None) -> float:
-    """Lower bound of a Hessian's least eigenvalue, in units of the extent, shape (d,).
+    """Return a lower bound on the smallest eigenvalue of ``hessian / outer(extent, extent)``.
 
-    The known null space, of shape (d, m), is left out.
+    `extent` has shape (d,). The known null space `null`, of shape (d, m), is excluded.
     """
-    # A power of two keeps squares within range and the digits as they are.
+    # Rescaling by a power of two keeps the squares in range and introduces no rounding error.
     largest = float(np.abs(np.diagonal(hessian) / extent**2).max())
     unit = 2.0 ** np.round(0.5 * np.log2(largest or 1.0))
     extent = extent * unit
@@ -545,7 +572,8 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
     if null is not None:
         flat = scipy.linalg.orth(null * extent[:, None])
         scaled += (float(np.diagonal(scaled).max()) or 1.0) * (flat @ flat.T)
-    # An estimate that a second factorisation confirms takes a third of the time of `eigvalsh`.
+    # Estimating the eigenvalue and verifying it with a second Cholesky factorisation takes a third
+    # of the time of `eigvalsh`.
     try:
         factor = scipy.linalg.cholesky(scaled, lower=True)
         least = 0.9 * estimate_least_eigenvalue(factor, np.ones(len(scaled)))
@@ -556,9 +584,10 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
 
 
 def estimate_least_eigenvalue(factor: Array, extent: Array) -> float:
-    """Estimate a matrix's least eigenvalue by eight inverse iterations.
+    """Estimate the smallest eigenvalue of a matrix by eight steps of inverse iteration.
 
-    `factor` is the lower Cholesky factor of the matrix, and `extent`, shape (d,), the units.
+    `factor` is the matrix's lower Cholesky factor. Rows and columns of the matrix are first divided
+    by `extent`, shape (d,).
     """
     vector = np.ones(len(factor))
     norm = 1.0

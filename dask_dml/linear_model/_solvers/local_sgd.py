@@ -1,7 +1,7 @@
-"""Stochastic gradient descent on blocks that take their steps at the same time (local SGD).
+"""Local SGD: stochastic gradient descent on all blocks in parallel, with periodic averaging.
 
-All blocks start from the same parameters and take a number of steps on their own rows. Then they go
-on from the mean of their results.
+All blocks start from the same parameters and take a number of steps on their own rows. Their
+results are then averaged, and all blocks continue from the average.
 
 See Zinkevich et al. 2010, "Parallelized stochastic gradient descent"; Stich 2019, "Local SGD
 converges fast and communicates little".
@@ -22,48 +22,51 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.local_steps import StepRequest
 from dask_dml.linear_model._solvers.executor_wrappers import NotFiniteError
 
-# "adaptive" divides the step size by this when the objective stalls, as long as it is above the
-# least size. Both are scikit-learn's.
+# When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`, as
+# long as it is above `_MIN_ETA`. Both values are the same as in scikit-learn.
 _ADAPTIVE_FACTOR = 5.0
-_LEAST_ETA = 1e-6
+_MIN_ETA = 1e-6
 OVERFLOW = "overflow"
-_FIRST_STEPS = 16.0  # steps that a block takes before the first average
+_FIRST_STEPS = 16.0  # number of steps that each block takes before the first averaging
 
 
 @dataclass
 class DescentProgress:
-    """Decides after each epoch whether a descent goes on, and with which step size."""
+    """Decides after each epoch whether SGD continues, and with which step size."""
 
     tol: float  # an output makes progress if its objective falls by more than this
     max_iter: int
-    n_iter_no_change: int  # epochs without progress of any output after which the descent ends
-    is_adaptive: bool  # whether it goes on with smaller steps instead, as long as they are not tiny
-    eta: float  # present size of constant steps
-    best: Array | float = np.inf  # least objective of each output
-    n_stalled: Array | int = 0  # epochs in a row without progress, for each output
-    # Mean objective of all outputs after each epoch.
+    n_iter_no_change: int  # stop once no output has made progress for this many epochs
+    is_adaptive: bool  # whether to reduce the step size instead of stopping, until it is tiny
+    eta: float  # current step size of the constant and adaptive schedules
+    best: Array | float = np.inf  # lowest monitored value so far, per output
+    n_stalled: Array | int = 0  # consecutive epochs without progress, per output
+    # Objective after each epoch, averaged over the outputs.
     objectives: Array = field(default_factory=lambda: np.empty(0))
-    reason: str = ""  # why the descent has ended; "" if it goes on
+    reason: str = ""  # why SGD has stopped; empty while it runs
 
-    def end_epoch(self, losses: Array, penalties: Array, has_held_out: bool) -> None:
-        """Take the losses of an epoch, on held out rows or on all, and the penalties at its end."""
+    def end_epoch(self, losses: Array, penalties: Array, has_validation: bool) -> None:
+        """Record an epoch's losses and its final penalties, and decide whether to stop.
+
+        The losses are those of the validation set if there is one, and training losses otherwise.
+        """
         objective = losses + penalties
-        watched = losses if has_held_out else objective
+        monitored = losses if has_validation else objective
         self.objectives = np.append(self.objectives, objective.mean())
-        self.n_stalled = np.where(watched > self.best - self.tol, self.n_stalled + 1, 0)
-        self.best = np.minimum(self.best, watched)
+        self.n_stalled = np.where(monitored > self.best - self.tol, self.n_stalled + 1, 0)
+        self.best = np.minimum(self.best, monitored)
         is_finite = bool(np.all(np.isfinite(objective)))
-        is_over = is_finite and bool(self.n_stalled.min() >= self.n_iter_no_change)
-        if is_over and self.is_adaptive and self.eta > _LEAST_ETA:
-            self.eta, self.n_stalled, is_over = self.eta / _ADAPTIVE_FACTOR, 0, False
+        should_stop = is_finite and bool(self.n_stalled.min() >= self.n_iter_no_change)
+        if should_stop and self.is_adaptive and self.eta > _MIN_ETA:
+            self.eta, self.n_stalled, should_stop = self.eta / _ADAPTIVE_FACTOR, 0, False
         n_iter, obstacle = len(self.objectives), "" if is_finite else OVERFLOW
         self.reason = check_convergence(
-            n_iter=n_iter, max_iter=self.max_iter, is_exact=is_over, obstacle=obstacle
+            n_iter=n_iter, max_iter=self.max_iter, is_exact=should_stop, obstacle=obstacle
         )
 
     @property
     def overflow(self) -> str:
-        """Explain an objective that is not finite."""
+        """The error message for a non-finite objective."""
         return (
             f"Floating-point under-/overflow occurred at epoch #{len(self.objectives)}. "
             "Scaling input data with StandardScaler or MinMaxScaler might help, or a smaller eta0"
@@ -74,9 +77,10 @@ class DescentProgress:
 class DescentState(State):
     """State of `LocalDescent`."""
 
-    tables: Array  # parameters and what belongs to them, as in `StepRequest.state`
-    clock: float  # number of the next step, counted over all blocks
-    # The present epoch: its first step, the parts that are done, and the sum of their losses (K,).
+    tables: Array  # parameters and optimiser state, laid out as in `StepRequest.state`
+    clock: float  # index of the next step, counted over all blocks
+    # Progress of the current epoch: the index of its first step, the number of completed parts, and
+    # their summed losses, shape (K,).
     began: float
     n_parts: int = 0
     losses: Array
@@ -85,12 +89,13 @@ class DescentState(State):
 
 @dataclass(frozen=True, eq=False)
 class LocalDescent(Solver[DescentState]):
-    """Descends on all blocks at the same time, and goes on from the mean of their results."""
+    """Runs SGD on all blocks in parallel, and averages their parameters after each round."""
 
-    # Its state is where the descent begins, and its `stop` the number of the first step.
+    # Template for all requests. Its `state` holds the initial parameters, and its `stop` the index
+    # of the first step.
     request: StepRequest
     progress: DescentProgress
-    most_steps: float  # most steps that a block takes before all parameters are averaged
+    max_local_steps: float  # maximum number of steps that a block takes between two averagings
     encoder: Step  # encodes the targets
     n_rows: int
     n_blocks: int
@@ -101,7 +106,7 @@ class LocalDescent(Solver[DescentState]):
 
     @property
     def n_steps(self) -> int:
-        """Number of steps of all blocks in an epoch."""
+        """Number of steps per epoch, summed over all blocks."""
         return math.ceil(self.n_rows / self.request.rule.batch_size)
 
     def start(self) -> DescentState:
@@ -125,7 +130,7 @@ class LocalDescent(Solver[DescentState]):
     def request_part(
         self, tables: Array, clock: float, eta: float, epoch: int, first: int, stride: int
     ) -> StepRequest:
-        """Return the steps on the rows ``first::stride`` of each block, from some parameters."""
+        """Build the request for steps on rows ``first::stride`` of each block, from `tables`."""
         return replace(
             self.request,
             rule=self.request.rule._replace(eta=eta),
@@ -149,7 +154,7 @@ class LocalDescent(Solver[DescentState]):
             return replace(state, is_between=True)
         progress = replace(state.progress)
         penalties = query.rule.penalty(state.tables[0])
-        progress.end_epoch(state.losses, penalties, query.held_out_share > 0.0)
+        progress.end_epoch(state.losses, penalties, query.validation_fraction > 0.0)
         if progress.reason == OVERFLOW:
             raise NotFiniteError(progress.overflow)
         return replace(
@@ -165,15 +170,15 @@ class LocalDescent(Solver[DescentState]):
         )
 
     def finish(self, state: DescentState) -> StepRequest:
-        """Return a request with the last state, and as `stop` the number of the next step."""
+        """Return a request that holds the final state, with the next step's index as `stop`."""
         return replace(self.request, state=state.tables, stop=state.clock)
 
     def divide_epoch(self, clock: float) -> list[tuple[int, int]]:
-        """Divide the rows of an epoch into parts, after each of which parameters are averaged.
+        """Divide the rows of an epoch into parts; the parameters are averaged after each part.
 
-        The first steps of a descent are large, and blocks that take many of them end far apart. So
-        a part has about as many steps as all parts before it, and at most `most_steps` in a block.
-        The next step has the number `clock`.
+        Early steps are large, so blocks that take many of them drift far apart. Each part therefore
+        has about as many steps as all earlier parts together, up to `max_local_steps` per block.
+        `clock` is the index of the next step.
 
         Returns the first row and the stride of each part.
         """
@@ -187,8 +192,8 @@ class LocalDescent(Solver[DescentState]):
             stride //= 2
         divided = []
         for first, stride in parts:
-            n_pieces = math.ceil(n_steps / stride / self.most_steps) or 1
-            # In random order, since the rows of a block may be sorted.
+            n_pieces = math.ceil(n_steps / stride / self.max_local_steps) or 1
+            # Shuffle the pieces, because the rows of a block may be sorted.
             pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
             divided += [(first + piece * stride, n_pieces * stride) for piece in pieces]
         return divided

@@ -1,8 +1,13 @@
-"""The protocol of solvers, their common states, and the line search by backtracking.
+"""The ask/tell interface of the solvers, their shared state, and the backtracking line search.
 
-A solver never evaluates anything. `Solver.ask` names the next point, the caller evaluates the
-objective there, and `Solver.tell` takes the result. Each trial point of a line search is a round of
-its own. A solver's state is plain data, so a fit can be stored between any two rounds.
+A solver never evaluates the objective itself. `Minimiser.ask` returns the next point, the caller
+evaluates the objective there, and `Minimiser.tell` receives the result. Each trial point of a line
+search therefore takes one round. The state is plain data, so a fit can be checkpointed between any
+two rounds.
+
+The *gap* is the suboptimality, objective minus optimum; the *relative gap* is that divided by the
+objective. A *term* is a feature or the intercept. In shapes, q is the number of terms, K the number
+of outputs, and d = K * q the number of coordinates.
 """
 
 from __future__ import annotations
@@ -17,45 +22,46 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Ask
 
-# Relative rounding error of the objective, a sum over rows.
+# Relative rounding error of the objective, which is a sum over all rows.
 ROUNDING = 8.0 * float(np.finfo(np.float64).eps)
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """The stopping criterion, and the constants of the problem that bound the gap."""
+    """The stopping criterion, and the problem constants that are needed to bound the gap."""
 
-    tol: float  # relative gap to reach: (objective - optimum) / |objective|
+    tol: float  # target for the relative gap, (objective - optimum) / |objective|
     max_iter: int  # maximum number of accepted steps
     self_concordance: float  # constant of the loss; see `Loss.self_concordance`
-    # Bounds of the absolute entries of a row, in the solver's coordinates, shape (q,).
+    # Upper bounds on the absolute values of a row's entries, in solver coordinates, shape (q,).
     row_extent: Array
-    convexity: Array  # diagonal matrix that is a lower bound of the Hessian everywhere, shape (d,)
-    smoothness: float = np.inf  # upper bound of the Hessian's eigenvalues everywhere
-    # An objective without a penalty counts as zero below this value. It may have no optimum.
+    convexity: Array  # strong convexity: a global diagonal lower bound on the Hessian, shape (d,)
+    smoothness: float = np.inf  # global upper bound on the Hessian's eigenvalues
+    # An unpenalised objective below this value counts as zero. It may then have no minimiser.
     vanishing: float = 0.0
-    # If several solutions exist, the solver returns the one whose coordinates times these weights
-    # have the least norm, shape (d,).
+    # If the minimiser is not unique, the solver returns the one of minimum norm after the
+    # coordinates are multiplied by these weights, shape (d,).
     norm_weights: Array | float = 1.0
-    target_square: float = 0.0  # objective of a squared loss if all predictions are zero
-    # Directions that change no prediction, as collinear columns have them, shape (d, m).
+    target_square: float = 0.0  # value of a squared loss when all predictions are zero
+    # Basis of the directions that change no prediction because features are collinear, shape (d,
+    # m).
     null: Array | None = None
-    # A gradient method may also stop at a relative gap of this, if the penalty proves it; see
-    # `is_certain`. 0 if that is not asked for.
+    # A first-order method may also stop once the penalty's strong convexity certifies this relative
+    # gap; see `is_gap_certified`. 0 disables this criterion.
     tol_by_penalty: float = 0.0
-    # Number of entries that a row stores at most, and bounds of the others, shape (q,). Bounds of
-    # what a row can do are sharper if it stores few.
+    # Maximum number of stored entries in a row, and upper bounds on the entries that are not
+    # stored, shape (q,). Sparse rows allow tighter bounds on how much a step can change a score.
     n_stored: int | None = None
     implied_extent: Array | float = 0.0
     offsets: Array | None = None  # see `Problem.offsets`
 
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
-        """Collect the constants of a problem."""
+        """Build the goal for a problem, with the given tolerance and iteration limit."""
         penalty, concordance = problem.penalty, problem.loss.self_concordance
-        is_free = penalty.strength == 0.0 and penalty.absolute == 0.0
-        size = problem.multiplier * problem.survey.weight
-        size *= min(4.0 * problem.typical_curvature, 1.0)  # counts near zero have small losses
+        is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
+        size = problem.multiplier * problem.summary.weight
+        size *= min(4.0 * problem.typical_hessian, 1.0)  # count targets near zero have small losses
         return cls(
             tol,
             max_iter,
@@ -63,11 +69,11 @@ class Goal:
             problem.row_extent,
             problem.convexity,
             problem.smoothness,
-            # With this little loss per row, the model is certain of every row.
-            1e-14 * size if is_free and 0.0 < concordance < np.inf else 0.0,
+            # At such a small loss per row, the model predicts every row with certainty.
+            1e-14 * size if is_unpenalised and 0.0 < concordance < np.inf else 0.0,
             problem.norm_weights,
-            0.5 * problem.multiplier * problem.survey.target_moment2,
-            n_stored=problem.values_a_row,
+            0.5 * problem.multiplier * problem.summary.target_moment2,
+            n_stored=problem.max_values_per_row,
             implied_extent=problem.implied_extent,
             offsets=problem.offsets,
         )
@@ -75,45 +81,48 @@ class Goal:
     def check(
         self,
         state: S,
-        left: float = np.inf,
+        remaining: float = np.inf,
         size: float = 1.0,
         *,
         is_exact: bool = False,
         obstacle: str = "",
     ) -> S:
-        """Add the reason to stop to a state, if there is one; see `check_convergence`.
+        """Return the state with its stopping reason set, if any; see `check_convergence`.
 
-        `left` is what further steps can gain, in units of `size`.
+        `remaining` is the decrease that further steps could still achieve. The solver has converged
+        once it is at most ``tol * size``.
         """
         enough, n_iter = self.tol * size, state.n_iter
         reason = check_convergence(
-            left, enough, n_iter, self.max_iter, is_exact=is_exact, obstacle=obstacle
+            remaining, enough, n_iter, self.max_iter, is_exact=is_exact, obstacle=obstacle
         )
         return replace(state, reason=reason)
 
 
 @dataclass(frozen=True)
 class SolverState:
-    """The state that all solvers share. Checkpoints store its fields, and those of subclasses."""
+    """State common to all solvers. Its field names, and a subclass's, are checkpoint keys."""
 
-    point: Array  # The best point so far; the result once the solver has stopped. Shape (d,).
-    # Objective at `point`. After a last step that was not evaluated, the model's prediction.
+    point: Array  # best point so far, and the result once the solver has stopped, shape (d,)
+    # Objective at `point`. If the last step was not evaluated, this is the value that the quadratic
+    # model predicts.
     value: float = np.inf
-    gap: float = np.nan  # upper bound of the relative gap at `point`; nan if there is none
+    gap: float = np.nan  # upper bound on the relative gap at `point`; nan if none is known
     n_iter: int = 0  # number of accepted steps
     reason: str = ""  # why the solver has stopped; empty while it runs
-    initial: float = np.inf  # objective at the first point, of all rows or of a sample
+    initial: float = np.inf  # objective at the starting point, on all rows or on a subsample
 
     @property
     def size(self) -> float:
-        """Scale for judging a decrease of the objective.
+        """The magnitude against which a decrease of the objective is measured.
 
-        In a perfect fit the objective falls to zero. Then this is the rounding of its first value.
+        This is normally the objective itself. In a perfect fit the objective falls to zero, so the
+        rounding error of its initial value serves as a floor.
         """
         return max(abs(self.value), ROUNDING * abs(self.initial))
 
     def accept(self, point: Array, value: float, **changes: Any) -> Self:
-        """Move to a point with this objective. The first one counts as no step."""
+        """Move to `point`, whose objective is `value`. The starting point is not an iteration."""
         is_first = not np.isfinite(self.value)
         initial = value if is_first else self.initial
         n_iter = self.n_iter + int(not is_first)
@@ -133,28 +142,28 @@ class Minimiser(Protocol[S]):
         """Return the state before the first round."""
 
     def ask(self, state: S) -> Ask:
-        """Return the next evaluation. Call this only while `state.reason` is empty."""
+        """Return the evaluation that is needed next. Call only while `state.reason` is empty."""
 
     def tell(self, state: S, evaluation: Evaluation) -> S:
-        """Return the state after the evaluation that `ask` named."""
+        """Return the new state, given the evaluation that `ask` requested."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LineState(SolverState):
-    """State of a solver that tries points on a line from `point`."""
+    """State of a solver that does a line search from `point` along `direction`."""
 
     direction: Array
     slope: float = 0.0  # directional derivative of the objective at `point`
-    step: float = 1.0  # length of the trial step, in units of `direction`
-    share: float = 1.0  # share of the rows to evaluate; less than 1 while samples are solved
+    step: float = 1.0  # step size of the trial point, as a multiple of `direction`
+    share: float = 1.0  # fraction of the rows to evaluate; below 1 while solving a subsample
 
     @property
     def trial(self) -> Array:
-        """The point to evaluate."""
+        """The trial point of the line search, which is evaluated next."""
         return self.point + self.step * self.direction
 
-    def aim(self, direction: Array, slope: float, step: float = 1.0) -> Self:
-        """Choose the next line, along which the objective has this slope."""
+    def with_direction(self, direction: Array, slope: float, step: float = 1.0) -> Self:
+        """Set the next search direction, its directional derivative and the initial step size."""
         return replace(self, direction=direction, slope=slope, step=step)
 
 
@@ -162,18 +171,19 @@ L = TypeVar("L", bound=LineState)
 
 
 def full_step(value: float, slope: float) -> float:
-    """Return the length of a Newton step: 1, or less if the model is negative at its end.
+    """Return the initial step size along a Newton direction, which is normally 1.
 
-    No objective is negative.
+    The objective is never negative, so the step is shortened if the quadratic model predicts a
+    negative value at its end.
     """
     return min(1.0, 2.0 * value / -slope) if slope < 0.0 else 1.0
 
 
 def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L | None:
-    """Shorten the step if the trial is no descent; return None if the trial is accepted.
+    """Shrink the step size if the trial point fails the Armijo test; return None if it passes.
 
-    The first point of a fit is always accepted. If there is a `ceiling`, the trial has to be below
-    that, and not below the objective at `point`.
+    The starting point of a fit always passes. A non-monotone line search passes a `ceiling`, which
+    replaces the objective at `point` as the reference value of the test.
     """
     start, slope, step = state.value if ceiling is None else ceiling, state.slope, state.step
     if not np.isfinite(state.value) or is_descent(start, slope, step, trial_value):
@@ -182,7 +192,7 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
     if not np.isfinite(trial_value):
         step = shortest
     elif (curvature := trial_value - start - step * slope) > 0.0:
-        # The minimum of the interpolating parabola.
+        # Take the minimiser of the interpolating parabola, within the safeguards.
         step = float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
     else:
         step = longest
@@ -191,14 +201,14 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
 
 
 def is_descent(value: float, slope: float, step: float, trial_value: float) -> bool:
-    """Test Armijo's condition, with an allowance for rounding.
+    """Test the Armijo (sufficient decrease) condition, allowing for rounding error.
 
-    The first value and the slope are those at the start of the line.
+    `value` and `slope` are the objective and its directional derivative at step size zero.
     """
     allowed = value + 1e-4 * step * slope + 8.0 * ROUNDING * abs(value)
     return bool(np.isfinite(trial_value) and trial_value <= allowed)
 
 
 def is_negligible(value: float, expected_decrease: float) -> bool:
-    """Whether an expected decrease is lost in the rounding of the objective."""
+    """Whether an expected decrease is smaller than the rounding error of the objective."""
     return expected_decrease <= ROUNDING * abs(value)

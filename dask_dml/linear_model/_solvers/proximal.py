@@ -1,9 +1,10 @@
-"""Proximal Newton methods for L1 penalties, with Hessians or by gradients alone.
+"""Proximal Newton and proximal L-BFGS methods for objectives with an L1 penalty.
 
-`MeanProducts` solves least squares for a whole path of penalties.
+Most coordinates are zero at the optimum. So with many features, the Hessian is restricted to an
+active set: the terms that are nonzero or likely to become so. The full gradient shows which terms
+are missing from this set.
 
-Most coordinates are zero at the optimum. So with many columns the Hessian is formed for a few terms
-only: those that are nonzero, or may become so. The gradient of all columns shows which are missing.
+`MeanProducts` solves least squares along a whole regularisation path.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-NARROW_TERMS = 150  # number of terms up to which a full Hessian costs little more than a gradient
-ROUNDING = 1e-13  # rounding error of a gradient, relative to the largest term in its sum
-# Excess of a slope over its L1 weight, relative to the weight, that long sums of rows can cause.
+NARROW_TERMS = 150  # up to this many terms, a full Hessian costs little more than a gradient
+ROUNDING = 1e-13  # rounding error of a gradient, relative to its largest summand
+# Rounding in sums over many rows can make a gradient exceed its L1 weight by this fraction.
 _TIGHT = 1e-12
-# If the largest penalty is below this value, scikit-learn uses the value for all of them.
+# If the largest alpha of a path is below this value, scikit-learn uses this value for all alphas.
 _LEAST_ALPHA = float(np.finfo(np.float64).resolution)
 
 
@@ -50,42 +51,42 @@ _LEAST_ALPHA = float(np.finfo(np.float64).resolution)
 class ProximalNewtonState(LineState):
     """State of `ProximalNewton`."""
 
-    terms: NDArray[np.intp]  # terms of the Hessian, in order
-    known: Array | None = None  # the Hessian of a quadratic function, once it is known
-    margin: float = 0.0  # added to all L1 weights in this stage
+    terms: NDArray[np.intp]  # active set: the sorted terms that the Hessian is restricted to
+    known: Array | None = None  # cached Hessian, if the objective is quadratic
+    margin: float = 0.0  # amount added to all L1 weights in the current stage
 
 
 @dataclass(frozen=True)
 class ProximalNewton(Minimiser[ProximalNewtonState]):
-    """Proximal Newton method with backtracking; with many columns, Hessians have few terms."""
+    """Proximal Newton method with backtracking, and an active set if there are many features."""
 
     goal: Goal
     # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients and Hessians
     # do not. Shape (d,).
-    absolute: Array
-    curvature: Array  # upper bounds of the diagonal of the loss's Hessian everywhere, shape (d,)
-    n_rows: int  # number of rows of the data
-    # Shares of the rows that are solved one after the other. The last one is 1.
-    shares: tuple[float, ...] = (1.0,)
-    # Whether Hessians are restricted to some terms. This needs a loss with one output.
+    l1_weights: Array
+    curvature: Array  # global upper bounds on the diagonal of the loss's Hessian, shape (d,)
+    n_rows: int  # number of rows in the training data
+    # Fraction of the rows in each stage, ending with 1.
+    fractions: tuple[float, ...] = (1.0,)
+    # Whether the Hessian is restricted to an active set. This requires a loss with one output.
     is_screened: bool = False
-    # L1 weights of negative coordinates, if they differ from `absolute`. Infinite weights exclude
-    # negative coordinates. Shape (d,).
-    below: Array | None = None
+    # L1 weights that apply to negative values, if they differ from `l1_weights`, shape (d,). An
+    # infinite weight constrains its coordinate to be non-negative.
+    negative_weights: Array | None = None
     name: str = "proximal-newton"
 
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
-        """Choose screening for many columns, and a first sample for many rows."""
-        goal, n_rows = Goal.from_problem(problem, tol, max_iter), problem.survey.n_rows
+        """Build the solver, with screening for many features and a subsample for many rows."""
+        goal, n_rows = Goal.from_problem(problem, tol, max_iter), problem.summary.n_rows
         is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
-        share = max(0.02, 20_000 / n_rows)
-        # One full Hessian determines a quadratic function, so a sample would only add a round.
+        fraction = max(0.02, 20_000 / n_rows)
+        # One full Hessian determines a quadratic objective, so a subsample would only add a round.
         is_one_pass = goal.self_concordance == 0.0 and not is_screened
-        shares = (1.0,) if share > 0.3 or is_one_pass else (share, 1.0)
-        weights, bounds = problem.absolute_weights, problem.curvature
-        below = problem.weights_below_zero if problem.penalty.is_positive else None
-        return cls(goal, weights, bounds, n_rows, shares, is_screened, below)
+        fractions = (1.0,) if fraction > 0.3 or is_one_pass else (fraction, 1.0)
+        weights, bounds = problem.absolute_weights, problem.hessian_diagonal_bound
+        negative_weights = problem.weights_below_zero if problem.penalty.is_positive else None
+        return cls(goal, weights, bounds, n_rows, fractions, is_screened, negative_weights)
 
     @property
     def _n_terms(self) -> int:
@@ -93,186 +94,202 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
 
     def start(self, point: Array) -> ProximalNewtonState:
         terms = np.arange(self._n_terms)
-        point = np.where(np.isinf(self._below), np.maximum(point, 0.0), point)
+        point = np.where(np.isinf(self._negative_weights), np.maximum(point, 0.0), point)
         if self.is_screened:
-            terms = np.flatnonzero((point != 0.0) | (self._below == 0.0))
-        zero, share = np.zeros_like(point), self.shares[0]
-        return ProximalNewtonState(point, direction=zero, share=share, terms=terms)
+            terms = np.flatnonzero((point != 0.0) | (self._negative_weights == 0.0))
+        zero, fraction = np.zeros_like(point), self.fractions[0]
+        return ProximalNewtonState(point, direction=zero, share=fraction, terms=terms)
 
     def ask(self, state: ProximalNewtonState) -> Ask:
-        """Ask for the gradient at the next trial point, and for the Hessian unless it is known."""
+        """Ask for the gradient at the next trial point, and for the Hessian unless it is cached."""
         if state.known is not None:
             return Ask(state.trial, 1, state.share)
         terms = None if len(state.terms) == self._n_terms else state.terms
         return Ask(state.trial, 2, state.share, terms=terms)
 
     def tell(self, state: ProximalNewtonState, evaluation: Evaluation) -> ProximalNewtonState:
-        """Accept the trial and minimise the next model, or shorten the step."""
+        """Accept the trial point and minimise the local model there, or backtrack."""
         if state.known is not None:
             evaluation = replace(evaluation, hessian=state.known)
         point, is_last = state.trial, state.share == 1.0
         if self.is_screened and not is_last and not np.isfinite(state.value):
-            # In a sample, columns without effect have gradients of this size. Lower weights would
-            # admit many of them.
+            # Sampling noise gives irrelevant features a gradient of about this size. Without this
+            # margin on the L1 weights, many of them would enter the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
-        value = evaluation.value + float((self._weights(state) - self.absolute) @ np.abs(point))
+        value = evaluation.value + float((self._weights(state) - self.l1_weights) @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
             return shorter
-        state, unsure = state.accept(point, value), np.zeros(len(point), dtype=bool)
+        state, uncertified = state.accept(point, value), np.zeros(len(point), dtype=bool)
         if is_last:
-            gap, unsure = self._bound_gap(point, evaluation, self._coordinates(state.terms))
-            gap = np.nan if unsure.any() else relative_gap(value, gap, gap)
+            gap, uncertified = self._bound_gap(point, evaluation, self._coordinates(state.terms))
+            gap = np.nan if uncertified.any() else relative_gap(value, gap, gap)
             state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
-        return state if state.reason else self._turn(state, evaluation, unsure)
+        return state if state.reason else self._choose_direction(state, evaluation, uncertified)
 
-    def _turn(
-        self, state: ProximalNewtonState, evaluation: Evaluation, unsure: NDArray[np.bool_]
+    def _choose_direction(
+        self, state: ProximalNewtonState, evaluation: Evaluation, uncertified: NDArray[np.bool_]
     ) -> ProximalNewtonState:
-        """Minimise the model at an accepted point, and choose the terms of the next Hessian.
+        """Minimise the local model at an accepted point, and choose the next active set.
 
-        `unsure` marks the coordinates that the bound of the gap does not cover.
+        `uncertified` marks the coordinates that the bound on the gap does not cover.
         """
-        point, absolute, is_last = state.point, self._weights(state), state.share == 1.0
+        point, l1_weights, is_last = state.point, self._weights(state), state.share == 1.0
         hessian, gradient = cast("Array", evaluation.hessian), evaluation.gradient
-        own, below = self._coordinates(state.terms), self._below + (absolute - self.absolute)
-        linear, better = gradient[own] - hessian @ point[own], point.copy()
-        better[own] = minimise_model(hessian, linear, absolute[own], point[own], below[own])
-        direction = better - point
-        change = float(absolute @ (np.abs(better) - np.abs(point)))
+        active, negative_weights = (
+            self._coordinates(state.terms),
+            self._negative_weights + (l1_weights - self.l1_weights),
+        )
+        linear, minimiser = gradient[active] - hessian @ point[active], point.copy()
+        minimiser[active] = minimise_model(
+            hessian, linear, l1_weights[active], point[active], negative_weights[active]
+        )
+        direction = minimiser - point
+        change = float(l1_weights @ (np.abs(minimiser) - np.abs(point)))
         slope = float(gradient @ direction) + change
-        state = state.aim(direction, slope)
+        state = state.with_direction(direction, slope)
         is_quadratic = self.goal.self_concordance == 0.0
-        if is_quadratic and is_last and len(own) == len(point):
-            return self._finish(state, evaluation, better)
-        is_still = is_negligible(state.value, -slope)
-        excess = excess_over_weights(gradient, absolute, below)
-        # If the point is optimal for these terms, the bound of the gap needs more of them.
-        sought = (excess > self._rounding(absolute, state.value)) | (unsure & is_still)
-        sought[own] = False
-        is_missing = self.is_screened and bool(sought.any())
+        if is_quadratic and is_last and len(active) == len(point):
+            return self._finish(state, evaluation, minimiser)
+        is_stationary = is_negligible(state.value, -slope)
+        excess = excess_over_weights(gradient, l1_weights, negative_weights)
+        # If the point is already optimal on the active set, certifying it requires adding the
+        # uncertified coordinates too.
+        candidates = (excess > self._rounding(l1_weights, state.value)) | (
+            uncertified & is_stationary
+        )
+        candidates[active] = False
+        is_missing = self.is_screened and bool(candidates.any())
         if is_quadratic and not is_missing:
             state = replace(state, known=hessian)
         elif self.is_screened:
-            # Coordinates near their weight stay, because the next step may make them nonzero.
-            near = is_last & (excess > -0.25 * absolute)
-            terms = self._choose_terms(better, excess, near | sought)
+            # Keep coordinates whose gradient is close to their L1 weight, because the next step may
+            # make them nonzero.
+            near = is_last & (excess > -0.25 * l1_weights)
+            terms = self._choose_terms(minimiser, excess, near | candidates)
             state = replace(state, terms=terms, known=None)
-        state = self.goal.check(state, is_exact=is_still and is_last and not is_missing)
-        # A sample is solved up to a tenth of its statistical error.
-        n_support = max(int(np.count_nonzero(better)), 1)
+        state = self.goal.check(state, is_exact=is_stationary and is_last and not is_missing)
+        # A subsample is solved to a tenth of its statistical error.
+        n_support = max(int(np.count_nonzero(minimiser)), 1)
         enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)
         if state.reason or is_last or is_missing or -slope > enough:
             return state
-        share = min(s for s in self.shares if s > state.share)
-        return replace(self.start(better), n_iter=state.n_iter + 1, share=share)
+        fraction = min(s for s in self.fractions if s > state.share)
+        return replace(self.start(minimiser), n_iter=state.n_iter + 1, share=fraction)
 
     def _n_sampled(self, state: ProximalNewtonState) -> float:
         return max(state.share * self.n_rows, 1.0)
 
     @property
-    def _below(self) -> Array:
-        return self.absolute if self.below is None else self.below
+    def _negative_weights(self) -> Array:
+        return self.l1_weights if self.negative_weights is None else self.negative_weights
 
-    def _rounding(self, absolute: Array, value: float) -> Array:
-        """Return the rounding error of the gradient's excess over the weights."""
-        if self.below is None:
-            return ROUNDING * absolute
-        # Weights may be zero here, so the size of the objective is added.
-        return ROUNDING * (absolute + float(np.sqrt(2.0 * abs(value))))
+    def _rounding(self, l1_weights: Array, value: float) -> Array:
+        """Return the rounding error in the amount by which the gradient exceeds the L1 weights."""
+        if self.negative_weights is None:
+            return ROUNDING * l1_weights
+        # Under a non-negativity constraint the weights may be zero, so add a term that scales with
+        # the objective.
+        return ROUNDING * (l1_weights + float(np.sqrt(2.0 * abs(value))))
 
     def _weights(self, state: ProximalNewtonState) -> Array:
-        """Return the L1 weights in this stage."""
-        return self.absolute + np.where(self._below > 0.0, state.margin, 0.0)
+        """Return the L1 weights of the current stage, including its margin."""
+        return self.l1_weights + np.where(self._negative_weights > 0.0, state.margin, 0.0)
 
     def _coordinates(self, terms: NDArray[np.intp]) -> NDArray[np.intp]:
-        """Return the coordinates of terms for all outputs, one output after the other."""
-        starts = np.arange(0, len(self.absolute), self._n_terms)
+        """Return the indices of the given terms' coordinates, ordered by output."""
+        starts = np.arange(0, len(self.l1_weights), self._n_terms)
         return (starts[:, None] + terms).ravel()
 
     def _finish(
-        self, state: ProximalNewtonState, evaluation: Evaluation, better: Array
+        self, state: ProximalNewtonState, evaluation: Evaluation, minimiser: Array
     ) -> ProximalNewtonState:
-        """Stop at the minimum of a quadratic function, unless rounding calls for another round."""
+        """Stop at the minimiser of a quadratic, unless rounding requires another round."""
         hessian = cast("Array", evaluation.hessian)
         curved = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ curved)
         there = Evaluation(value, evaluation.gradient + curved, hessian)
-        gap, _ = self._bound_gap(better, there, self._coordinates(state.terms))
+        gap, _ = self._bound_gap(minimiser, there, self._coordinates(state.terms))
         gap = relative_gap(value, gap, gap)
         if not gap <= self.goal.tol and state.n_iter == 0:
-            # At the minimum residuals are smaller, and so is the rounding of their sums.
+            # Evaluate again at the minimiser, where residuals are smaller and so is the rounding
+            # error of their sums.
             return replace(state, known=hessian)
         n_iter = state.n_iter + 1
         reason = check_convergence(gap, self.goal.tol, is_exact=True)
-        return replace(state, point=better, value=value, gap=gap, n_iter=n_iter, reason=reason)
+        return replace(state, point=minimiser, value=value, gap=gap, n_iter=n_iter, reason=reason)
 
     def _bound_gap(
-        self, point: Array, evaluation: Evaluation, own: NDArray[np.intp]
+        self, point: Array, evaluation: Evaluation, active: NDArray[np.intp]
     ) -> tuple[float, NDArray[np.bool_]]:
-        """Return the absolute gap, and mark the coordinates whose conditions it does not cover.
+        """Return the duality gap, and a mask of coordinates where dual feasibility is unproven.
 
-        `own` lists the coordinates of the Hessian.
+        `active` lists the coordinates that the Hessian covers.
         """
-        below = self._below
-        least = least_subgradient(point, evaluation.gradient, self.absolute, below)
-        is_needed = (point[own] != 0.0) | (least[own] != 0.0) | (below[own] == 0.0)
+        negative_weights = self._negative_weights
+        least = least_subgradient(point, evaluation.gradient, self.l1_weights, negative_weights)
+        is_needed = (
+            (point[active] != 0.0) | (least[active] != 0.0) | (negative_weights[active] == 0.0)
+        )
         part = np.flatnonzero(is_needed)
         gap, decrement2, moved = 0.0, 0.0, evaluation.gradient.copy()
         if len(part):
             rows = cast("Array", evaluation.hessian)[part]
-            subgradient = Evaluation(evaluation.value, least[own[part]], rows[:, part])
+            subgradient = Evaluation(evaluation.value, least[active[part]], rows[:, part])
             direction, rounding = newton_direction(subgradient, self.goal.self_concordance == 0.0)
             decrement2 = max(float(-(subgradient.gradient @ direction)), 0.0)
-            extent = np.tile(self.goal.row_extent, len(least) // self._n_terms)[own[part]]
+            extent = np.tile(self.goal.row_extent, len(least) // self._n_terms)[active[part]]
             change = self.goal.self_concordance * bound_score_change(direction, extent)
-            if change < 1e-6:  # where the closed form cancels
+            if change < 1e-6:  # the closed form suffers from cancellation here
                 factor = 0.5 * (1.0 + change)
             else:
                 factor = self_concordant_gaps(change)[0] / change**2
             gap = decrement2 * factor + rounding
-            moved[own] += direction @ rows
-        # Rounding may make the dual point infeasible. Scaling it back costs this much.
+            moved[active] += direction @ rows
+        # Rounding may make the dual point infeasible. Rescaling it to be feasible adds this much to
+        # the gap.
         gap += ROUNDING * abs(evaluation.value)
-        excess = excess_over_weights(moved, self.absolute, below)
-        slack = self._rounding(self.absolute, evaluation.value) - excess
-        unsure = slack < np.sqrt(self.curvature * decrement2)
-        unsure[own] = slack[own] < 0.0
-        # The indicators of all levels of a category add up to one. So the condition of the last one
-        # may follow from the others, and it holds exactly, but for the rounding of all their sums.
-        is_tight = unsure & (excess <= _TIGHT * self.absolute)
-        if is_tight[own].any():
-            unsure[own] &= ~is_tight[own]
+        excess = excess_over_weights(moved, self.l1_weights, negative_weights)
+        slack = self._rounding(self.l1_weights, evaluation.value) - excess
+        uncertified = slack < np.sqrt(self.curvature * decrement2)
+        uncertified[active] = slack[active] < 0.0
+        # The one-hot columns of a categorical feature sum to one. The optimality condition of the
+        # last one may therefore follow from the others, and then holds with equality up to the
+        # accumulated rounding error of their sums.
+        is_tight = uncertified & (excess <= _TIGHT * self.l1_weights)
+        if is_tight[active].any():
+            uncertified[active] &= ~is_tight[active]
             gap += _TIGHT * abs(evaluation.value)
-        unsure[own[part]] = False
-        return gap, unsure
+        uncertified[active[part]] = False
+        return gap, uncertified
 
     def _choose_terms(
-        self, better: Array, excess: Array, joining: NDArray[np.bool_]
+        self, minimiser: Array, excess: Array, joining: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
-        """Return the nonzero terms, and of the joining ones those with the largest excess."""
-        kept = (better != 0.0) | (self._below == 0.0)
+        """Return the next active set: the nonzero terms, plus the worst violators in `joining`."""
+        kept = (minimiser != 0.0) | (self._negative_weights == 0.0)
         new = np.flatnonzero(joining & ~kept)
-        most = max(100, 2 * int(np.count_nonzero(kept)))
-        kept[new[np.argsort(-excess[new], kind="stable")[:most]]] = True
+        max_new = max(100, 2 * int(np.count_nonzero(kept)))
+        kept[new[np.argsort(-excess[new], kind="stable")[:max_new]]] = True
         return np.flatnonzero(kept)
 
 
-# -- by gradients alone ---------------------------------------------------------------------------
+# -- proximal L-BFGS ------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class ProximalLBFGS(Minimiser[QuasiNewtonState]):
     """Proximal L-BFGS with backtracking.
 
-    A quasi-Newton matrix, a diagonal and a few columns, replaces the Hessian. So the model plus the
-    L1 penalty is minimised here in the time and memory of a few vectors. See `docs/solvers.md`.
+    A diagonal-plus-low-rank quasi-Newton matrix replaces the Hessian. The L1-penalised local model
+    can therefore be minimised in this process, with the time and memory of a few vectors. See
+    `docs/solvers.md`.
     """
 
     goal: Goal
     # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients do not.
     # Shape (d,).
-    absolute: Array
+    l1_weights: Array
     name: str = "proximal-lbfgs"
 
     def start(self, point: Array) -> QuasiNewtonState:
@@ -282,55 +299,58 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         return Ask(state.trial, 1)
 
     def tell(self, state: QuasiNewtonState, evaluation: Evaluation) -> QuasiNewtonState:
-        """Accept the trial and minimise the next model, or shorten the step."""
+        """Accept the trial point and minimise the local model there, or backtrack."""
         if (shorter := backtrack(state, evaluation.value)) is not None:
-            # If rounding hides the decrease, a failed trial does not mean that the step is wrong.
+            # If the expected decrease is below rounding error, a failed line search means
+            # convergence and not a bad direction.
             is_exact = bool(shorter.reason) and is_negligible(state.value, -state.slope)
             return self.goal.check(shorter, is_exact=is_exact, obstacle=shorter.reason)
-        return self._turn(state.accept_pair(evaluation, state.trial - state.point))
+        return self._choose_direction(state.accept_pair(evaluation, state.trial - state.point))
 
-    def _turn(self, state: QuasiNewtonState) -> QuasiNewtonState:
-        """Minimise the model at an accepted point, or stop."""
+    def _choose_direction(self, state: QuasiNewtonState) -> QuasiNewtonState:
+        """Minimise the local model at an accepted point, or stop."""
         point, gradient, value = state.point, state.gradient, state.value
         bound, has_free = self._bound_gap(state), bool(self._free.any())
-        better = minimise_compact_model(self._model(state), gradient, self.absolute, point)
-        direction = better - point
+        minimiser = minimise_compact_model(self._model(state), gradient, self.l1_weights, point)
+        direction = minimiser - point
         slope = float(gradient @ direction)
-        slope += float(self.absolute @ (np.abs(better) - np.abs(point)))
+        slope += float(self.l1_weights @ (np.abs(minimiser) - np.abs(point)))
         state = replace(state, gap=state.gap if has_free else bound)
-        state = state.aim(direction, slope, full_step(value, slope))
+        state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
-        # With free coordinates, `GapCertificate` adds to the bound.
+        # With unpenalised coordinates, leave half of the tolerance for what `GapCertificate` adds
+        # to the bound.
         size, is_exact = 0.5 if has_free else 1.0, state.n_idle > PATIENCE or slope >= 0.0
         return self.goal.check(state, bound, size, is_exact=is_exact)
 
     @property
     def _free(self) -> NDArray[np.bool_]:
-        """Coordinates that no penalty holds."""
-        return np.asarray((self.absolute == 0.0) & (self.goal.convexity == 0.0))
+        """Mask of the coordinates that have neither an L1 nor an L2 penalty."""
+        return np.asarray((self.l1_weights == 0.0) & (self.goal.convexity == 0.0))
 
     def _bound_gap(self, state: QuasiNewtonState) -> float:
-        """Bound the relative gap, as if the slopes of free coordinates were zero."""
+        """Bound the relative gap as if the gradient were zero in the unpenalised coordinates."""
         value, point = state.value, state.point
         gradient = np.where(self._free, 0.0, state.gradient)
-        # A step that makes these slopes zero changes other gradients by about as much.
+        # A step that zeroes those entries would change the other entries by about as much.
         slopes = float(np.abs(state.gradient - gradient).sum())
-        gradient += slopes * np.sign(least_subgradient(point, gradient, self.absolute))
-        gap = bound_decrease(point, gradient, self.absolute, self.goal.convexity, value)
+        gradient += slopes * np.sign(least_subgradient(point, gradient, self.l1_weights))
+        gap = bound_decrease(point, gradient, self.l1_weights, self.goal.convexity, value)
         return relative_gap(value, gap, gap)
 
     def _model(self, state: QuasiNewtonState) -> CompactHessian:
-        """Correct a diagonal matrix by the pairs."""
+        """Build the compact L-BFGS matrix from an initial diagonal and the curvature pairs."""
         point, steps, changes = state.point, state.steps, state.changes
         diagonal = np.ones_like(point)
         products = np.einsum("ij,ij->i", steps, changes)
         if len(steps):
-            own = (point != 0.0) | (self.absolute == 0.0)
+            active = (point != 0.0) | (self.l1_weights == 0.0)
             change, curvature = changes[-1], float(steps[-1] @ changes[-1])
             diagonal[:] = float(change @ change) / curvature
-            if np.any(change[own] != 0.0):
-                diagonal[own] = float(change[own] @ change[own]) / curvature
-        # Scaled to a product of one, pairs of very different lengths do not spoil the condition.
+            if np.any(change[active] != 0.0):
+                diagonal[active] = float(change[active] @ change[active]) / curvature
+        # Normalise each pair to s^T y = 1, so that pairs of very different lengths do not make
+        # `middle` ill-conditioned.
         S, Y = steps / np.sqrt(products)[:, None], changes / np.sqrt(products)[:, None]
         lower, scaled = np.tril(S @ Y.T, -1), S * diagonal
         middle = np.block([[scaled @ S.T, lower], [lower.T, -np.eye(len(S))]])
@@ -339,9 +359,9 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
 
 @dataclass(frozen=True)
 class CompactHessian:
-    r"""``diag(diagonal) - columns @ inv(middle) @ columns.T``, positive definite.
+    """Compact L-BFGS matrix ``diag(diagonal) - columns @ inv(middle) @ columns.T``.
 
-    See Byrd, Nocedal & Schnabel 1994.
+    The matrix is positive definite. See Byrd, Nocedal & Schnabel 1994.
     """
 
     diagonal: Array
@@ -354,7 +374,7 @@ class CompactHessian:
         return self.diagonal * vector - self.columns @ inner
 
     def solve_submatrix(self, part: NDArray[np.intp], vector: Array) -> Array:
-        """Solve with the rows and columns `part`, by the Sherman-Morrison-Woodbury formula."""
+        """Solve with the principal submatrix `part`, by the Sherman-Morrison-Woodbury formula."""
         diagonal, columns = self.diagonal[part], self.columns[part]
         divided = columns / diagonal[:, None]
         inner = self.middle - columns.T @ divided
@@ -362,39 +382,40 @@ class CompactHessian:
 
     @property
     def largest_eigenvalue(self) -> float:
-        """Upper bound of the eigenvalues."""
+        """An upper bound on the eigenvalues."""
         added = -np.linalg.solve(self.middle, self.columns.T @ self.columns)
         return float(self.diagonal.max() + np.linalg.eigvals(added).real.max(initial=0.0))
 
 
 def minimise_compact_model(
-    hessian: CompactHessian, gradient: Array, absolute: Array, start: Array
+    hessian: CompactHessian, gradient: Array, l1_weights: Array, start: Array
 ) -> Array:
-    """Minimise ``(x - x0)^T H (x - x0) / 2 + gradient^T (x - x0) + absolute^T |x|``, nearly.
+    """Approximately minimise ``(x - x0)^T H (x - x0) / 2 + g^T (x - x0) + l1_weights^T |x|``.
 
-    `start` is the point x0; the result has no larger value. Each step is a Newton step on the free
-    coordinates, projected on the orthant that the least subgradient points into. If it does not
-    lead down, a proximal gradient step replaces it.
+    Here x0 is `start` and g is `gradient`; the result is never worse than x0. Each iteration takes
+    a Newton step on the active coordinates and projects it onto the orthant chosen by the
+    minimum-norm subgradient. If that does not decrease the model, a proximal gradient step is taken
+    instead.
     """
-    point, slopes, fallen = start, gradient, 0.0
+    point, slopes, total_decrease = start, gradient, 0.0
     ceiling = hessian.largest_eigenvalue
-    least = least_subgradient(point, slopes, absolute)
+    least = least_subgradient(point, slopes, l1_weights)
     enough = 1e-9 * float(np.linalg.norm(least))
 
     def propose_points() -> Iterator[Array]:
-        own = np.flatnonzero((point != 0.0) | (least != 0.0) | (absolute == 0.0))
-        here = point[own]
-        orthant = np.where(here != 0.0, np.sign(here), -np.sign(least[own]))
-        orthant[absolute[own] == 0.0] = 0.0
-        newton = hessian.solve_submatrix(own, least[own])
+        active = np.flatnonzero((point != 0.0) | (least != 0.0) | (l1_weights == 0.0))
+        here = point[active]
+        orthant = np.where(here != 0.0, np.sign(here), -np.sign(least[active]))
+        orthant[l1_weights[active] == 0.0] = 0.0
+        newton = hessian.solve_submatrix(active, least[active])
         for k in range(6):
             there, whole = here - 0.3**k * newton, np.zeros_like(point)
             there[orthant * there < 0.0] = 0.0
-            whole[own] = there
+            whole[active] = there
             yield whole
-        # This always leads down, except for rounding.
+        # A proximal gradient step always decreases the model, up to rounding.
         aim = point - slopes / ceiling
-        yield np.sign(aim) * np.maximum(np.abs(aim) - absolute / ceiling, 0.0)
+        yield np.sign(aim) * np.maximum(np.abs(aim) - l1_weights / ceiling, 0.0)
 
     for _ in range(100):
         if float(np.linalg.norm(least)) <= enough:
@@ -403,106 +424,117 @@ def minimise_compact_model(
             step = there - point
             curved = hessian.multiply(step)
             change = float(slopes @ step) + 0.5 * float(step @ curved)
-            change += float(absolute @ (np.abs(there) - np.abs(point)))
+            change += float(l1_weights @ (np.abs(there) - np.abs(point)))
             if change < 0.0:
                 break
-        # A decrease this small, relative to the total so far, is rounding.
-        if not change < -1e-14 * fallen:
+        # A decrease this small, relative to the total decrease so far, is rounding error.
+        if not change < -1e-14 * total_decrease:
             break
-        point, slopes, fallen = there, slopes + curved, fallen - change
-        least = least_subgradient(point, slopes, absolute)
+        point, slopes, total_decrease = there, slopes + curved, total_decrease - change
+        least = least_subgradient(point, slopes, l1_weights)
     return point
 
 
 # -- a quadratic function plus an L1 penalty ------------------------------------------------------
 
 
-def excess_over_weights(gradient: Array, absolute: Array, below: Array) -> Array:
-    """Return by how much gradients exceed the L1 weights. If positive, zero is not optimal."""
-    return np.asarray(np.maximum(-gradient - absolute, gradient - below))
+def excess_over_weights(gradient: Array, l1_weights: Array, negative_weights: Array) -> Array:
+    """Return each gradient entry's excess over its L1 weight; if positive, 0 is not optimal."""
+    return np.asarray(np.maximum(-gradient - l1_weights, gradient - negative_weights))
 
 
 def least_subgradient(
-    point: Array, gradient: Array, absolute: Array, below: Array | None = None
+    point: Array, gradient: Array, l1_weights: Array, negative_weights: Array | None = None
 ) -> Array:
-    """Return the subgradient of least norm, shape (d,), of a smooth function plus an L1 penalty.
+    """Return the minimum-norm subgradient, shape (d,), of a smooth function plus an L1 penalty.
 
-    The gradient is that of the smooth part; `absolute` and `below` hold the L1 weights, as in
-    `minimise_model`.
+    `gradient` belongs to the smooth part. See `minimise_model` for the two arrays of L1 weights.
     """
-    inside = gradient - np.clip(gradient, -absolute, absolute if below is None else below)
-    return np.where(point != 0.0, gradient + absolute * np.sign(point), inside)
+    inside = gradient - np.clip(
+        gradient, -l1_weights, l1_weights if negative_weights is None else negative_weights
+    )
+    return np.where(point != 0.0, gradient + l1_weights * np.sign(point), inside)
 
 
 def minimise_model(
-    hessian: Array, linear: Array, absolute: Array, start: Array, below: Array | None = None
+    hessian: Array,
+    linear: Array,
+    l1_weights: Array,
+    start: Array,
+    negative_weights: Array | None = None,
 ) -> Array:
-    """Minimise ``x^T H x / 2 + linear^T x + absolute^T |x|`` for a positive semidefinite H.
+    """Minimise ``x^T H x / 2 + linear^T x + l1_weights^T |x|`` for a positive semidefinite H.
 
     The working set starts with the nonzero coordinates, and grows by those that violate their
-    optimality condition the most. `below` has the L1 weights of negative coordinates, if they
-    differ from `absolute`; infinite weights exclude negative coordinates.
+    optimality conditions the most. `negative_weights` holds the L1 weights for negative values, if
+    they differ from `l1_weights`; an infinite weight constrains its coordinate to be non-negative.
     """
-    below = absolute if below is None else below
+    negative_weights = l1_weights if negative_weights is None else negative_weights
     root = np.sqrt(np.maximum(np.diagonal(hessian), 0.0))
     usable = root > 0.0
     point = np.where(usable, start, 0.0)
-    working = usable & ((point != 0.0) | (below == 0.0))
+    working = usable & ((point != 0.0) | (negative_weights == 0.0))
     gradient = hessian @ point + linear
     while True:
-        own = np.flatnonzero(working)
-        if len(own):
-            part = np.ix_(own, own)
-            weights = absolute[own], below[own]
-            point[own] = _minimise_working_set(hessian[part], linear[own], *weights, point[own])
-            gradient = point[own] @ hessian[own] + linear
-        excess = excess_over_weights(gradient, absolute, below)
+        active = np.flatnonzero(working)
+        if len(active):
+            part = np.ix_(active, active)
+            weights = l1_weights[active], negative_weights[active]
+            point[active] = _minimise_working_set(
+                hessian[part], linear[active], *weights, point[active]
+            )
+            gradient = point[active] @ hessian[active] + linear
+        excess = excess_over_weights(gradient, l1_weights, negative_weights)
         excess = np.where(working | ~usable, -np.inf, excess)
-        size = np.abs(linear) + absolute + root * float(root @ np.abs(point))
+        size = np.abs(linear) + l1_weights + root * float(root @ np.abs(point))
         joining = np.flatnonzero(excess > ROUNDING * size)
         if not len(joining):
             return point
-        most = max(20, 2 * len(own))
-        working[joining[np.argsort(-excess[joining], kind="stable")[:most]]] = True
+        max_new = max(20, 2 * len(active))
+        working[joining[np.argsort(-excess[joining], kind="stable")[:max_new]]] = True
 
 
 def _minimise_working_set(
-    hessian: Array, linear: Array, absolute: Array, below: Array, start: Array
+    hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, start: Array
 ) -> Array:
-    """Find the signs by coordinate descent, and the values by a linear solve."""
+    """Identify the signs by coordinate descent, then get the exact values from a linear solve."""
     point = start.copy()
     root = np.sqrt(np.diagonal(hessian))
-    size = np.abs(linear) + absolute
+    size = np.abs(linear) + l1_weights
     exact, signs = point, np.full(len(point), np.nan)
     for _ in range(200):
         gradient = hessian @ point + linear
         for _ in range(10):
-            change = _sweep(hessian, absolute, below, point, gradient)
+            change = _sweep(hessian, l1_weights, negative_weights, point, gradient)
             if change <= 1e-4 * float(np.max(root * np.abs(point))):
                 break
         if np.array_equal(signs, np.sign(point)):
             return exact
-        point = _solve_with_signs(hessian, linear, absolute, below, point)
-        wrong = np.abs(least_subgradient(point, hessian @ point + linear, absolute, below))
-        if np.all(wrong <= ROUNDING * (size + root * float(root @ np.abs(point)))):
+        point = _solve_with_signs(hessian, linear, l1_weights, negative_weights, point)
+        violation = np.abs(
+            least_subgradient(point, hessian @ point + linear, l1_weights, negative_weights)
+        )
+        if np.all(violation <= ROUNDING * (size + root * float(root @ np.abs(point)))):
             return point
         exact, signs = point.copy(), np.sign(point)
     return point
 
 
-def _sweep(hessian: Array, absolute: Array, below: Array, point: Array, gradient: Array) -> float:
-    """Minimise along each coordinate in turn, in place; return the largest scaled change."""
+def _sweep(
+    hessian: Array, l1_weights: Array, negative_weights: Array, point: Array, gradient: Array
+) -> float:
+    """Do one sweep of coordinate descent in place; return the largest scaled change."""
     largest = 0.0
     diagonal = np.diagonal(hessian).tolist()
-    # Python's numbers are three times as fast as NumPy's scalars here.
-    weights = zip(diagonal, absolute.tolist(), below.tolist(), strict=True)
-    for j, (curvature, weight, weight_below) in enumerate(weights):
+    # Python floats are three times as fast as NumPy scalars in this loop.
+    weights = zip(diagonal, l1_weights.tolist(), negative_weights.tolist(), strict=True)
+    for j, (curvature, weight, negative_weight) in enumerate(weights):
         old = point.item(j)
         wanted = curvature * old - gradient.item(j)
         if wanted > weight:
             new = (wanted - weight) / curvature
-        elif wanted < -weight_below:
-            new = (wanted + weight_below) / curvature
+        elif wanted < -negative_weight:
+            new = (wanted + negative_weight) / curvature
         else:
             new = 0.0
         if new != old:
@@ -513,30 +545,30 @@ def _sweep(hessian: Array, absolute: Array, below: Array, point: Array, gradient
 
 
 def _solve_with_signs(
-    hessian: Array, linear: Array, absolute: Array, below: Array, point: Array
+    hessian: Array, linear: Array, l1_weights: Array, negative_weights: Array, point: Array
 ) -> Array:
-    """Minimise over the nonzero coordinates without a change of sign.
+    """Minimise over the nonzero coordinates while keeping their signs fixed.
 
-    A coordinate that would change its sign becomes zero, and the others go on without it.
+    A coordinate that would change sign is set to zero, and the solve is repeated without it.
     """
     point = point.copy()
     while len(support := np.flatnonzero(point)):
-        here, weight = point[support], absolute[support]
+        here, weight = point[support], l1_weights[support]
         wanted = _solve(hessian[np.ix_(support, support)], linear[support], weight * np.sign(here))
-        crosses = (below[support] > 0.0) & (np.sign(wanted) != np.sign(here))
+        crosses = (negative_weights[support] > 0.0) & (np.sign(wanted) != np.sign(here))
         if not crosses.any():
             point[support] = wanted
             return point
-        # The objective falls along the line to the solution, up to the first change of sign.
-        share = here[crosses] / (here[crosses] - wanted[crosses])
-        first = float(share.min())
+        # The objective decreases towards the solution until the first coordinate crosses zero.
+        fraction = here[crosses] / (here[crosses] - wanted[crosses])
+        first = float(fraction.min())
         point[support] = here + first * (wanted - here)
-        point[support[np.flatnonzero(crosses)[share <= first]]] = 0.0
+        point[support[np.flatnonzero(crosses)[fraction <= first]]] = 0.0
     return point
 
 
 def _solve(matrix: Array, linear: Array, slope: Array) -> Array:
-    """Solve ``matrix x = -(linear + slope)``, with a larger diagonal if the matrix is singular."""
+    """Solve ``matrix x = -(linear + slope)``, adding to the diagonal if the matrix is singular."""
     shift = 0.0
     while True:
         try:
@@ -547,18 +579,18 @@ def _solve(matrix: Array, linear: Array, slope: Array) -> Array:
 
 
 class MeanProducts(NamedTuple):
-    """Weighted mean products of columns and target, centred if there is an intercept."""
+    """Weighted second moments of the features and the target, centred if there is an intercept."""
 
     products: Array  # shape (p, p)
     with_target: Array  # shape (p,)
-    mean: Array  # Means of the columns; zero without an intercept. Shape (p,).
+    mean: Array  # feature means, shape (p,); zero without an intercept
     target_mean: float  # mean of the target; zero without an intercept
 
     @classmethod
     def from_sums(cls, sums: Statistics, intercept: float | None, weight: float) -> Self:
-        """Convert the sums of a squared loss, taken at coefficients of zero and this intercept.
+        """Build the moments from the sums of a squared loss at zero coefficients and `intercept`.
 
-        `weight` is the total weight of the rows. Without an intercept it is None.
+        `intercept` is None if the model has none. `weight` is the total sample weight.
         """
         assert sums.gram is not None
         p = len(sums.gram) - (intercept is not None)
@@ -571,7 +603,7 @@ class MeanProducts(NamedTuple):
             products -= np.multiply.outer(mean, mean)
             with_target -= mean * above
             target_mean = intercept + above
-        # Rounding leaves this much variance of a constant column.
+        # A variance this small is just the rounding error of a constant feature.
         constant = np.diagonal(products) <= 1e-13 * squares
         products[constant], products[:, constant], with_target[constant] = 0.0, 0.0, 0.0
         return cls(products, with_target, mean, target_mean)
@@ -579,35 +611,35 @@ class MeanProducts(NamedTuple):
     def coefficients(
         self, alphas: NDArray[np.float64], l1_ratio: float, is_positive: bool = False
     ) -> Iterator[Array]:
-        """Yield the coefficients (p,) for each penalty, each solved from the last.
+        """Yield the coefficients, shape (p,), for each alpha, warm-starting from the previous one.
 
         They minimise ``w^T products w / 2 - with_target^T w + alpha * (l1_ratio * |w|_1 + (1 -
-        l1_ratio) / 2 * |w|^2)``. With `is_positive`, none is negative. Penalties that fall are
-        fastest.
+        l1_ratio) / 2 * |w|^2)``, subject to ``w >= 0`` if `is_positive` is set. The path is fastest
+        if the alphas are in decreasing order.
         """
         p = len(self.with_target)
         coef = np.zeros(p)
-        below = np.full(p, np.inf) if is_positive else None
+        negative_weights = np.full(p, np.inf) if is_positive else None
         diagonal = np.arange(p)
         for alpha in alphas:
             hessian = self.products
             if l1_ratio < 1.0:
                 hessian = hessian.copy()
                 hessian[diagonal, diagonal] += alpha * (1.0 - l1_ratio)
-            absolute = np.full(p, alpha * l1_ratio)
-            coef = minimise_model(hessian, -self.with_target, absolute, coef, below)
+            l1_weights = np.full(p, alpha * l1_ratio)
+            coef = minimise_model(hessian, -self.with_target, l1_weights, coef, negative_weights)
             yield coef
 
     def intercept(self, coef: Array) -> float:
-        """Return the best intercept for these coefficients."""
+        """Return the optimal intercept for these coefficients."""
         return self.target_mean - float(self.mean @ coef)
 
     def grid(
         self, n_alphas: int, eps: float, l1_ratio: float, is_positive: bool = False
     ) -> NDArray[np.float64]:
-        """Return scikit-learn's penalties, evenly spaced on a logarithmic scale.
+        """Return the same log-spaced grid of alphas as scikit-learn.
 
-        The largest one makes all coefficients zero, and the smallest is `eps` times the largest.
+        The largest alpha makes all coefficients zero, and the smallest is `eps` times the largest.
         """
         slopes = self.with_target if is_positive else np.abs(self.with_target)
         largest = float(slopes.max(initial=0.0)) / l1_ratio
@@ -617,7 +649,10 @@ class MeanProducts(NamedTuple):
 
 
 def squared_loss_after(sums: Statistics, move: Array) -> float:
-    """Return half the sum of squared residuals after a move, shape (q,), from the sums' point."""
+    """Return half the residual sum of squares after a step, shape (q,).
+
+    The step starts from the point at which `sums` were computed.
+    """
     assert sums.gram is not None
     slope = float(sums.gradient[0] @ move)
     return sums.loss + slope + 0.5 * float(move @ sums.gram @ move)

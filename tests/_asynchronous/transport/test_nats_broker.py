@@ -9,15 +9,15 @@ import pytest
 from support.namespaces import ip, network_namespace
 
 from dask_dml._asynchronous.transport.nats_broker import LocalBroker, open_broker
-from dask_dml.errors import WireError
+from dask_dml.errors import TransportError
 
 # Answers calls, or makes one for each line it reads until it is answered.
 PARTY = """
 import sys
-from dask_dml._asynchronous.transport.nats import MQWire
+from dask_dml._asynchronous.transport.nats import MQTransport
 from dask_dml._asynchronous.transport.message import Message
 
-wire = MQWire(sys.argv[1], lambda message: message)
+wire = MQTransport(sys.argv[1], lambda message: message)
 print(wire.address, flush=True)
 for to in sys.stdin:
     while (answer := wire.call(to.strip(), Message("ask"), 1.0)) is None:
@@ -31,7 +31,7 @@ def test_a_configured_broker_is_used_and_a_missing_program_is_named(monkeypatch)
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
     with dask.config.set({"dml.mq.url": "nats://there"}), open_broker("127.0.0.1") as url:
         assert url == "nats://there"
-    with pytest.raises(WireError, match="apt install nats-server"), open_broker("127.0.0.1"):
+    with pytest.raises(TransportError, match="apt install nats-server"), open_broker("127.0.0.1"):
         pass
 
 
@@ -46,7 +46,7 @@ def test_two_machines_without_a_route_to_each_other_exchange_messages():
             ip("-n", there, "route", "get", first)
         try:
             broker = LocalBroker(broker_host)
-        except WireError as error:
+        except TransportError as error:
             pytest.skip(str(error))
         broker.start()
         stack.callback(broker.stop)

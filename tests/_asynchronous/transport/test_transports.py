@@ -14,10 +14,10 @@ import pytest
 from distributed.security import Security
 from support.wires import MemoryNetwork
 
-from dask_dml._asynchronous.transport.factory import open_wire
+from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Message, encode
 from dask_dml._asynchronous.transport.nats_broker import LocalBroker
-from dask_dml.errors import IncompatibleError, MessageError, WireError
+from dask_dml.errors import IncompatibleError, MessageError, TransportError
 
 HOST = "127.0.0.1"
 KEY = b"key of the run"
@@ -31,7 +31,7 @@ def echo(message: Message) -> Message:
 def broker() -> Iterator[LocalBroker]:
     try:
         broker = LocalBroker(HOST)
-    except WireError as error:
+    except TransportError as error:
         pytest.skip(str(error))
     broker.start()
     yield broker
@@ -49,7 +49,9 @@ def open_end(request):
 
     def open_end(handler=echo):
         end = (
-            network.open(handler) if name == "memory" else open_wire(name, HOST, handler, **options)
+            network.open(handler)
+            if name == "memory"
+            else open_transport(name, HOST, handler, **options)
         )
         wires.append(end)
         return end
@@ -122,7 +124,7 @@ def test_a_handler_that_fails_is_asked_again(open_end):
 
 
 def test_mq_goes_on_when_the_broker_was_killed_and_started_again(broker):
-    here, there = (open_wire("mq", HOST, echo, url=broker.url) for _ in range(2))
+    here, there = (open_transport("mq", HOST, echo, url=broker.url) for _ in range(2))
     try:
         assert here.call(there.address, Message("ask"), 30.0) is not None
         broker.stop()
@@ -138,21 +140,21 @@ def test_mq_goes_on_when_the_broker_was_killed_and_started_again(broker):
 
 def test_ports_brokers_and_settings_that_do_not_work_are_named(monkeypatch):
     for name in ("tcp", "udp"):
-        with pytest.raises(WireError, match=r"port.*192\.0\.2\.1"):
-            open_wire(name, "192.0.2.1", echo, key=KEY)
+        with pytest.raises(TransportError, match=r"port.*192\.0\.2\.1"):
+            open_transport(name, "192.0.2.1", echo, key=KEY)
     monkeypatch.setattr("dask_dml._asynchronous.transport.nats.CONNECT_S", 0.5)
     with socket.create_server((HOST, 0)) as silent:
         url = f"nats://secret@{HOST}:{silent.getsockname()[1]}"
-        with pytest.raises(WireError, match="Check that it runs") as error:
-            open_wire("mq", HOST, echo, url=url)
+        with pytest.raises(TransportError, match="Check that it runs") as error:
+            open_transport("mq", HOST, echo, url=url)
     assert "secret" not in str(error.value)
     for name in ("udp", "mq"):
         with pytest.raises(IncompatibleError, match="TLS"):
-            open_wire(name, HOST, echo, security=Security.temporary(), url="nats://broker")
+            open_transport(name, HOST, echo, security=Security.temporary(), url="nats://broker")
 
 
 def test_bytes_that_are_no_message_end_the_connection_and_are_counted():
-    wire = open_wire("tcp", HOST, echo)
+    wire = open_transport("tcp", HOST, echo)
     frame = encode(Message("ask", {}, {"x": np.ones(3)}))
     try:
         for bad in (b"GET / HTTP/1.1\r\n\r\n", frame[:20] + b"\xff" * (len(frame) - 20)):
@@ -170,7 +172,8 @@ def test_bytes_that_are_no_message_end_the_connection_and_are_counted():
 def test_members_reach_each_other_while_strangers_hold_connections_open():
     with ExitStack() as stack:
         here, there = (
-            stack.enter_context(closing(open_wire("tcp", HOST, echo, key=KEY))) for _ in range(2)
+            stack.enter_context(closing(open_transport("tcp", HOST, echo, key=KEY)))
+            for _ in range(2)
         )
         place = HOST, int(there.address.split("|")[1])
         held = [stack.enter_context(socket.create_connection(place, 30)) for _ in range(200)]
@@ -184,7 +187,7 @@ def test_a_process_with_another_key_is_not_heard(name, request):
     heard = []
     with ExitStack() as stack:
         member, stranger = (
-            stack.enter_context(closing(open_wire(name, HOST, heard.append, key=key, url=url)))
+            stack.enter_context(closing(open_transport(name, HOST, heard.append, key=key, url=url)))
             for key in (KEY, b"guessed")
         )
         assert stranger.call(member.address, Message("next"), 0.5) is None
@@ -207,7 +210,8 @@ def test_what_a_member_has_sent_is_not_heard_again_from_a_stranger():
 
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         here, there = (
-            stack.enter_context(closing(open_wire("tcp", HOST, hear, key=KEY))) for _ in range(2)
+            stack.enter_context(closing(open_transport("tcp", HOST, hear, key=KEY)))
+            for _ in range(2)
         )
         patch.setattr(socket, "socket", Tapped)
         assert here.call(there.address, Message("once"), 30.0) is not None
@@ -223,14 +227,14 @@ def test_a_broker_that_stands_still_is_named_and_can_be_ended(broker):
     own.start()
     children = psutil.Process(own._process.pid).children(recursive=True)
     (server,) = (each for each in children if "nats" in each.name())
-    wire = open_wire("mq", HOST, echo, key=KEY, url=own.url)
+    wire = open_transport("mq", HOST, echo, key=KEY, url=own.url)
     try:
         server.suspend()
         deadline_s = time.monotonic() + 30.0
-        while not wire.find_obstacle(wire.address):
+        while not wire.get_connection_error(wire.address):
             wire.call(wire.address, Message("ask"), 0.2)
             assert time.monotonic() < deadline_s
-        assert "broker at nats://" in wire.find_obstacle(wire.address)
+        assert "broker at nats://" in wire.get_connection_error(wire.address)
     finally:
         own.stop()
         wire.close()

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._asynchronous.transport.sockets import UDPWire
+from dask_dml._asynchronous.transport.sockets import UDPTransport
 
 HOST = "127.0.0.1"
 KEY = b"key of the run"
@@ -21,7 +21,7 @@ def ends():
         heard.append(message.values["step"])
         return message
 
-    wires = [UDPWire(HOST, hear, key) for key in (KEY, KEY, b"another run")]
+    wires = [UDPTransport(HOST, hear, key) for key in (KEY, KEY, b"another run")]
     yield *wires, heard
     for wire in wires:
         wire.close()
@@ -53,7 +53,7 @@ def test_a_datagram_has_the_arrays_of_when_it_was_sent():
         found.extend(message.arrays.values())
         return message
 
-    here, there = (UDPWire(HOST, receive, KEY) for _ in range(2))
+    here, there = (UDPTransport(HOST, receive, KEY) for _ in range(2))
     x = np.ones(9)
     here.call(there.address, Message("tell", {}, {"x": x}), 0.0)
     x[:] = 2.0

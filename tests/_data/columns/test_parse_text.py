@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._data.columns.parse_text import (
-    NumberForm,
+    NumberFormat,
     TextSummary,
-    find_number_form,
-    find_time_form,
+    infer_number_format,
+    infer_time_format,
     read_numbers,
     read_times,
     summarise_text,
@@ -20,19 +20,19 @@ from dask_dml._data.columns.parse_text import (
 @pytest.mark.parametrize(
     ("texts", "form", "numbers"),
     [
-        (["12", "-3.5", "+4", " .5 ", "1e3"], NumberForm("."), [12, -3.5, 4, 0.5, 1000]),
-        (["1,234.50", "12", "NA"], NumberForm("."), [1234.5, 12, np.nan]),
-        (["1.234,50 €", "€ 3,5"], NumberForm(",", "€"), [1234.5, 3.5]),
-        (["1 234,5", "1\u00a0234\u00a0567"], NumberForm(","), [1234.5, 1234567]),
-        (["\N{MINUS SIGN}12.50", "- 3", "7"], NumberForm("."), [-12.5, -3, 7]),
-        (["00", "07", "23"], NumberForm("."), [0, 7, 23]),  # hours
-        (["12 kg", "7.5kg"], NumberForm(".", "kg"), [12, 7.5]),
-        (["1,234", "999"], NumberForm(""), [np.nan, 999]),  # or 1.234
+        (["12", "-3.5", "+4", " .5 ", "1e3"], NumberFormat("."), [12, -3.5, 4, 0.5, 1000]),
+        (["1,234.50", "12", "NA"], NumberFormat("."), [1234.5, 12, np.nan]),
+        (["1.234,50 €", "€ 3,5"], NumberFormat(",", "€"), [1234.5, 3.5]),
+        (["1 234,5", "1\u00a0234\u00a0567"], NumberFormat(","), [1234.5, 1234567]),
+        (["\N{MINUS SIGN}12.50", "- 3", "7"], NumberFormat("."), [-12.5, -3, 7]),
+        (["00", "07", "23"], NumberFormat("."), [0, 7, 23]),  # hours
+        (["12 kg", "7.5kg"], NumberFormat(".", "kg"), [12, 7.5]),
+        (["1,234", "999"], NumberFormat(""), [np.nan, 999]),  # or 1.234
     ],
 )
 def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
     column = pa.array(texts)
-    assert find_number_form(summarise_text(column)) == form
+    assert infer_number_format(summarise_text(column)) == form
     np.testing.assert_array_equal(read_numbers(column, form), numbers)
 
 
@@ -51,7 +51,7 @@ def test_numbers_are_read_in_the_form_of_their_column(texts, form, numbers):
     ],
 )
 def test_other_text_is_no_column_of_numbers(texts):
-    assert find_number_form(summarise_text(pa.array(texts, pa.string()))) is None
+    assert infer_number_format(summarise_text(pa.array(texts, pa.string()))) is None
 
 
 @pytest.mark.parametrize(
@@ -68,30 +68,30 @@ def test_other_text_is_no_column_of_numbers(texts):
 )
 def test_times_are_read_in_the_form_of_their_column(texts, form, last):
     column = pa.array(texts)
-    assert find_time_form(summarise_text(column)) == form
+    assert infer_time_format(summarise_text(column)) == form
     if last is not None:
         assert read_times(column, form)[-1] == np.datetime64(last)
 
 
 def test_a_given_decimal_mark_is_the_only_one():
     summary = summarise_text(pa.array(["10,5", "3"]))
-    assert find_number_form(summary, decimals=".") is None
-    assert find_number_form(summary, decimals=",") == NumberForm(",")
+    assert infer_number_format(summary, decimals=".") is None
+    assert infer_number_format(summary, decimals=",") == NumberFormat(",")
     thousands = summarise_text(pa.array(["1,234"]))
-    assert find_number_form(thousands, decimals=".") == NumberForm(".")
+    assert infer_number_format(thousands, decimals=".") == NumberFormat(".")
 
 
 def test_a_share_of_the_values_may_be_no_numbers():
     summary = summarise_text(pa.array(["unknown", *(f"{i}.5" for i in range(99))]))
-    assert find_number_form(summary) is None
-    assert find_number_form(summary, share=0.95) == NumberForm(".")
+    assert infer_number_format(summary) is None
+    assert infer_number_format(summary, min_fraction=0.95) == NumberFormat(".")
 
 
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
 def test_every_number_of_python_is_read_to_the_same_bits(values):
     column = pa.array([repr(value) for value in values])
-    assert find_number_form(summarise_text(column)) is not None
-    np.testing.assert_array_equal(read_numbers(column, NumberForm()), values)
+    assert infer_number_format(summarise_text(column)) is not None
+    np.testing.assert_array_equal(read_numbers(column, NumberFormat()), values)
 
 
 @given(

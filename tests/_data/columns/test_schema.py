@@ -15,7 +15,7 @@ import dask_dml as dml
 from dask_dml._base.persistence import Saved, saved_form
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError
-from dask_dml.inspection._test_pass import try_model
+from dask_dml.inspection._test_pass import run_test_pass
 from dask_dml.linear_model import Ridge
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
 
@@ -216,7 +216,7 @@ def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(t
     model = make_pipeline(TableVectorizer(on_mismatch="raise"), Ridge()).fit(plans, plans["age"])
     plans.assign(y=plans["age"]).to_csv(tmp_path / "0.csv")
     plans.assign(y=plans["age"], plan=None).to_csv(tmp_path / "1.csv")
-    assert len(try_model(model, tmp_path, "y").scored.y) == 2 * N
+    assert len(run_test_pass(model, tmp_path, "y").scored.y) == 2 * N
 
 
 def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):

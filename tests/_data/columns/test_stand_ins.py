@@ -12,7 +12,7 @@ from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
 from dask_dml._data.columns import summaries
-from dask_dml._data.columns.stand_ins import StandIn
+from dask_dml._data.columns.stand_ins import SurrogateSample
 from dask_dml._data.columns.summaries import summarise_table
 from dask_dml.impute import SimpleImputer
 from dask_dml.preprocessing import (
@@ -26,10 +26,10 @@ from dask_dml.preprocessing import (
 finite = st.floats(-1e3, 1e3).map(lambda x: round(x, 3))
 
 
-def stand_in_of(values):
+def surrogate_of(values):
     frame = pd.DataFrame({"x": values})
     parts = dd.from_pandas(frame, npartitions=2)
-    return StandIn.of_summary(summarise_table(parts), parts._meta, False)
+    return SurrogateSample.of_summary(summarise_table(parts), parts._meta, False)
 
 
 @given(
@@ -44,13 +44,13 @@ def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, rep
     spread = np.arange(200.0) * repeats
     column = np.append(np.where(np.isnan(values), np.nan, values), spread)
     known = column[~np.isnan(column)]
-    found = stand_in_of(column)
+    found = surrogate_of(column)
     n, mean, variance = found.moments()
     assert n[0] == len(known)
     np.testing.assert_allclose([mean[0], variance[0]], [known.mean(), known.var()], rtol=1e-9)
     assert found["x"].max() == known.max()
     assert found["x"].min() == known.min()
-    changed = found.follow(found.fillna(fill) * scale + shift, [0], found.columns)
+    changed = found.derive(found.fillna(fill) * scale + shift, [0], found.columns)
     expected = np.where(np.isnan(column), fill, column) * scale + shift
     np.testing.assert_allclose(changed.moments()[1], expected.mean(), rtol=1e-9, atol=1e-9)
     np.testing.assert_allclose(changed.moments()[2], expected.var(), rtol=1e-9)
@@ -58,10 +58,10 @@ def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, rep
 
 @given(values=st.lists(st.sampled_from(["a", "b", "c", None]), min_size=2, max_size=50))
 def test_levels_have_their_counts(values):
-    found = stand_in_of(pd.Series(values, dtype=object))
+    found = surrogate_of(pd.Series(values, dtype=object))
     expected = pd.Series(values).value_counts(dropna=False)
     totals = found.totals(0)
-    assert found.own_is_counted.all()
+    assert found.selected_is_counted.all()
     assert {str(k): v for k, v in totals[totals > 0].items()} == {
         str(k): v for k, v in expected.rename({None: np.nan}).items()
     }
@@ -69,7 +69,7 @@ def test_levels_have_their_counts(values):
 
 def test_numbers_that_differ_by_rounding_alone_are_constant():
     values = np.nextafter(0.1, 1.0) - np.arange(300) * 1e-17
-    found = stand_in_of(np.append(values, np.full(10_000, values[0])))
+    found = surrogate_of(np.append(values, np.full(10_000, values[0])))
     assert np.isfinite(found.moments()[2]).all()
     assert found.moments()[1] == pytest.approx(0.1)
 
@@ -96,7 +96,7 @@ def test_values_in_single_precision_are_categories_as_they_are():
 
 
 def test_columns_with_too_many_values_are_read_again(monkeypatch):
-    monkeypatch.setattr(summaries, "COUNTED_LEVELS", 20)
+    monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 20)
     table = pd.DataFrame({"x": [*range(300), *[7] * 50, *[9] * 30, np.nan]})
     imputing = make_pipeline(SimpleImputer(strategy="most_frequent"), StandardScaler())
     assert_learns_as_in_memory(imputing, table)

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._data.columns import summaries
-from dask_dml._data.columns.parse_text import NumberForm
+from dask_dml._data.columns.parse_text import NumberFormat
 from dask_dml._data.columns.summaries import summarise_frame, summarise_table
 
 N = 400
@@ -44,7 +44,7 @@ def test_partitions_add_up_to_the_table(cuts):
     merged, whole = reduce(add, parts), summarise_frame(table)
     assert merged.n_rows == N
     assert merged.partitions == tuple(np.diff(edges))
-    assert merged.columns["c"].levels == whole.columns["c"].levels
+    assert merged.columns["c"].category_counts == whole.columns["c"].category_counts
     mine, theirs = merged.columns["x"].numbers, whole.columns["x"].numbers
     assert (mine.n_finite, mine.minimum, mine.maximum) == (N, theirs.minimum, theirs.maximum)
     np.testing.assert_allclose([mine.mean, mine.deviation], [theirs.mean, theirs.deviation])
@@ -57,7 +57,7 @@ def test_a_summary_has_the_figures_of_pandas(table):
     assert number.n_missing == table["number"].isna().sum()
     assert number.numbers.mean == pytest.approx(table["number"].mean())
     assert number.numbers.deviation == pytest.approx(table["number"].std(ddof=0))
-    assert level.levels == table["level"].value_counts().to_dict()
+    assert level.category_counts == table["level"].value_counts().to_dict()
     assert time.times.parts["month"] == set(table["time"].dt.month)
     assert time.times.parts["weekday"] == set(table["time"].dt.day_of_week)
     assert time.times.parts["hour"] == set(table["time"].dt.hour)
@@ -66,7 +66,7 @@ def test_a_summary_has_the_figures_of_pandas(table):
 
 def test_the_sample_of_a_large_table_is_random_and_the_same_each_time(monkeypatch):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
-    monkeypatch.setattr(summaries, "_FEWEST_ROWS", 1000)
+    monkeypatch.setattr(summaries, "_MIN_SAMPLE_ROWS", 1000)
     table = pd.DataFrame({"x": np.arange(50_000.0)})
     parts = [summarise_frame(table.iloc[i::5], i) for i in range(5)]
     sample = reduce(add, parts).sampled("x")
@@ -77,7 +77,7 @@ def test_the_sample_of_a_large_table_is_random_and_the_same_each_time(monkeypatc
 
 def test_the_sample_is_the_same_for_any_partitions(monkeypatch):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
-    monkeypatch.setattr(summaries, "_FEWEST_ROWS", 50)
+    monkeypatch.setattr(summaries, "_MIN_SAMPLE_ROWS", 50)
     table = pd.DataFrame({"x": np.arange(1000.0), "text": np.arange(1000).astype(str)})
     whole = summarise_table(table)
     array = da.from_array(table[["x"]].to_numpy(), chunks=(130, 1))
@@ -90,22 +90,22 @@ def test_numbers_in_text_have_the_moments_of_the_sample(monkeypatch):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 1)
     numbers = np.random.default_rng(0).normal(50.0, 3.0, 20_000)
     table = pd.DataFrame({"x": [f"{number:.4f} €" for number in numbers] + ["n/a"] * 9})
-    found = summarise_table(table).numbers("x", NumberForm(".", "€"))
+    found = summarise_table(table).numbers("x", NumberFormat(".", "€"))
     assert found.n_finite == 20_000
     assert found.mean == pytest.approx(50.0, abs=0.2)
     assert found.deviation == pytest.approx(3.0, rel=0.05)
 
 
 def test_only_the_most_frequent_levels_are_counted(monkeypatch):
-    monkeypatch.setattr(summaries, "COUNTED_LEVELS", 3)
+    monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 3)
     names = pd.Series(["a"] * 9 + ["b"] * 8 + ["c"] * 7 + [f"x{i}" for i in range(5)])
     part = summarise_frame(names.to_frame("n"))
     column = (part + part).columns["n"]
-    assert column.levels == {"a": 18, "b": 16, "c": 14}
+    assert column.category_counts == {"a": 18, "b": 16, "c": 14}
     assert column.n_uncounted == 10
 
 
 def test_ids_are_integers_that_occur_once():
     table = pd.DataFrame({"id": np.arange(9), "count": [1, 2] * 4 + [3], "x": np.arange(9) + 0.5})
     columns = summarise_frame(table).columns
-    assert [columns[name].is_numbered for name in table] == [True, False, False]
+    assert [columns[name].is_id_like for name in table] == [True, False, False]

@@ -14,7 +14,7 @@ from zarr.storage import MemoryStore
 
 import dask_dml as dml
 from dask_dml import ingest, write_dataset
-from dask_dml._data.parties.federated_dataset import owned_workers
+from dask_dml._data.parties.federated_dataset import party_worker_addresses
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -263,7 +263,8 @@ def test_owners_who_disagree_on_the_target_are_named(tmp_path):
     shop = write(tmp_path, "shop", order, y=other[order], target="delayed")
     message = (
         r"'bank' and 'shop' disagree on the target, 'late' and 'delayed': .* differ in 1 of 3 "
-        r"blocks of rows, first in block 2\. Say whose counts, target='bank' or target='shop'"
+        r"blocks of rows, first in block 2\. Choose which one to use, "
+        "target='bank' or target='shop'"
     )
     with pytest.raises(DataError, match=message):
         dml.open_dataset([bank, shop], join="id")
@@ -286,7 +287,7 @@ def test_only_weights_of_the_targets_owner_are_used(tmp_path, caplog):
     shop = write(tmp_path, "shop", sample_weight=WEIGHT)
     joined = dml.open_dataset([bank, shop], join="id")
     assert joined.sample_weight is None
-    assert "sample weights of 'shop' do not count: those of 'bank' do" in caplog.text
+    assert "sample weights of 'shop' are ignored: those of 'bank' are used" in caplog.text
 
 
 # -- bad input -------------------------------------------------------------------------------------
@@ -295,7 +296,7 @@ def test_only_weights_of_the_targets_owner_are_used(tmp_path, caplog):
 def test_an_owner_without_ids_is_named(tmp_path):
     bank, shop = write(tmp_path, "bank", y=Y), tmp_path / "shop.zarr"
     write_dataset(shop, X[:, 4:7], Y)
-    with pytest.raises(DataError, match=r"owner 'shop' has no ids in .*shop\.zarr.*ids=\.\.\."):
+    with pytest.raises(DataError, match=r"party 'shop' has no ids in .*shop\.zarr.*ids=\.\.\."):
         dml.open_dataset([bank, shop], join="id", target="bank")
 
 
@@ -311,10 +312,10 @@ def test_ids_of_different_kinds_are_refused_before_they_are_read(tmp_path):
 def test_an_id_that_an_owner_has_twice_is_named(tmp_path):
     bank = write(tmp_path, "bank", y=Y)
     shop = write(tmp_path, "shop", ids=[*IDS[:-1], IDS[3]])
-    message = f"owner 'shop' has 1 ids more than once: '{IDS[3]}' is there 2 times, in rows 3, 59"
+    message = f"party 'shop' has 1 ids more than once: '{IDS[3]}' occurs 2 times, in rows 3, 59"
     with pytest.raises(DataError, match=message):
         dml.open_dataset([bank, shop], join="id")
-    with pytest.raises(DataError, match="is there 2 times, in rows 3, 59") as caught:
+    with pytest.raises(DataError, match="occurs 2 times, in rows 3, 59") as caught:
         dml.open_dataset([bank, shop], join="id", key="secret")
     assert IDS[3] not in str(caught.value)
 
@@ -329,7 +330,7 @@ def test_stores_without_a_common_id_are_refused(tmp_path):
 def test_columns_of_the_same_name_are_refused(tmp_path):
     bank = write(tmp_path, "bank", y=Y, feature_names=["age", "income", "b2", "b3"])
     shop = write(tmp_path, "shop", feature_names=["income", "s1", "age"])
-    message = r"owners 'bank' and 'shop' both have a column 'income', 'age': .*feature_names"
+    message = r"parties 'bank' and 'shop' both have a column 'income', 'age': .*feature_names"
     with pytest.raises(DataError, match=message):
         dml.open_dataset([bank, shop], join="id")
 
@@ -341,7 +342,9 @@ def test_a_missing_target_is_refused(tmp_path):
     bank = write(tmp_path, "bank", y=Y)
     with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr: .*'bank'"):
         dml.open_dataset([bank, shop], join="id", target="shop")
-    with pytest.raises(IncompatibleError, match=r"target='mill' is none of the owners: .*'bank'"):
+    with pytest.raises(
+        IncompatibleError, match=r"target='mill' is not one of the parties: .*'bank'"
+    ):
         dml.open_dataset([bank, shop], join="id", target="mill")
 
 
@@ -413,7 +416,7 @@ def test_workers_belong_to_an_owner_by_resource_or_name(name, resources, is_owne
         "tcp://a": {"name": name, "resources": resources},
         "tcp://b": {"name": "shop-0"},
     }
-    assert owned_workers("bank", workers) == (["tcp://a"] if is_owned else [])
+    assert party_worker_addresses("bank", workers) == (["tcp://a"] if is_owned else [])
 
 
 def test_names_do_not_count_if_a_worker_has_the_resource():
@@ -421,4 +424,4 @@ def test_names_do_not_count_if_a_worker_has_the_resource():
         "tcp://a": {"name": "bank-0"},
         "tcp://b": {"name": "w1", "resources": {"bank": 1}},
     }
-    assert owned_workers("bank", workers) == ["tcp://b"]
+    assert party_worker_addresses("bank", workers) == ["tcp://b"]

@@ -14,7 +14,7 @@ from distributed.protocol import deserialize, serialize
 from fsspec.implementations.memory import MemoryFileSystem
 
 import dask_dml as dml
-from dask_dml._data.zarr.locations import Access, is_refused, is_transient
+from dask_dml._data.zarr.locations import RetryingAccess, is_refused, is_transient
 from dask_dml.errors import IncompatibleError, StoreError
 from dask_dml.linear_model import Ridge
 
@@ -116,8 +116,8 @@ def test_a_store_that_is_transient_for_a_while_is_waited_for(vault, caplog, n_aw
         caplog.clear()
         with caplog.at_level(logging.WARNING, "dask_dml"):
             step()
-        assert "does not answer (ConnectionResetError" in caplog.messages[0]
-        assert "answers again" in caplog.messages[-1]
+        assert "is not responding (ConnectionResetError" in caplog.messages[0]
+        assert "is responding again" in caplog.messages[-1]
         assert "open up" not in caplog.text
 
 
@@ -137,7 +137,7 @@ def test_a_filesystem_that_connects_late_is_waited_for(vault):
 
 def test_a_store_that_stays_away_is_given_up_once_for_all_calls(vault):
     with dask.config.set({"dml.store-wait": "10 ms"}):
-        access = Access(vault)
+        access = RetryingAccess(vault)
     n_calls = []
 
     async def call():
@@ -145,11 +145,13 @@ def test_a_store_that_stays_away_is_given_up_once_for_all_calls(vault):
         raise TimeoutError
 
     async def ask_together():
-        return await asyncio.gather(*(access.ask(call) for _ in range(3)), return_exceptions=True)
+        return await asyncio.gather(
+            *(access.request(call) for _ in range(3)), return_exceptions=True
+        )
 
     for error in asyncio.run(ask_together()):
         assert isinstance(error, StoreError)
-        assert "vault://lab has not answered for 0.01 s (TimeoutError)" in str(error)
+        assert "vault://lab has not responded for 0.01 s (TimeoutError)" in str(error)
     assert len(n_calls) > 3
     assert deserialize(*serialize(access))._wait_s == 0.01
 
@@ -159,7 +161,7 @@ def test_a_time_limit_that_cannot_be_read_is_named(vault):
         dask.config.set({"dml.store-wait": "5 mins"}),
         pytest.raises(ValueError, match=r"dml\.store-wait .* '5 mins', .* like '40 seconds'"),
     ):
-        Access(vault)
+        RetryingAccess(vault)
 
 
 def test_credentials_go_with_the_dataset_and_are_written_nowhere(vault):
@@ -201,7 +203,7 @@ def test_an_option_that_the_filesystem_does_not_know_is_a_store_error():
         raise TypeError("unexpected keyword argument 'kee'")
 
     with pytest.raises(StoreError, match=r"s3://b cannot be reached: TypeError: .* 'kee'"):
-        asyncio.run(Access("s3://b", {"kee": "sesame"}).ask(call))
+        asyncio.run(RetryingAccess("s3://b", {"kee": "sesame"}).request(call))
 
 
 def test_options_for_what_is_no_url_are_an_error(tmp_path):

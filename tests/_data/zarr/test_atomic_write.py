@@ -24,9 +24,9 @@ from zarr.core.sync import sync
 from zarr.storage import FsspecStore, LocalStore
 
 from dask_dml import open_dataset, write_dataset
-from dask_dml._data.zarr.atomic_write import draft, is_running, load_arrays, save_arrays
-from dask_dml._data.zarr.locations import find_place, list_names
-from dask_dml._data.zarr.store import read_manifest, read_store, seal, write_whole
+from dask_dml._data.zarr.atomic_write import is_running, load_arrays, save_arrays, staged_write
+from dask_dml._data.zarr.locations import list_names, resolve_location
+from dask_dml._data.zarr.store import mark_complete, read_manifest, read_store, write_whole
 from dask_dml.errors import StoreError, StoreExistsError
 
 X = np.arange(12.0).reshape(6, 2)
@@ -140,7 +140,7 @@ def url() -> str:
 
 def assert_nothing_else(store) -> None:
     """There is one version in the store, and nothing beside it."""
-    place = find_place(store)
+    place = resolve_location(store)
     assert set(list_names(place)) == {"zarr.json", read_manifest(place)["version"]}
     if place.folder is not None:
         assert [path.name for path in place.folder.parent.iterdir()] == [place.name]
@@ -181,21 +181,23 @@ def test_rows_are_added_to_a_store_that_is_read_meanwhile(faults, store):
 
 def test_two_writers_do_not_disturb_each_other(store):
     save_arrays(store, {"a": np.zeros(1)}, {})
-    with draft(find_place(store), overwrite=True, kind="model") as group:
+    with staged_write(resolve_location(store), overwrite=True, kind="model") as group:
         write_whole(group, "a", np.ones(1))
         save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
         assert load_arrays(store)[0]["a"] == 2.0
         sums = {"a": google_crc32c.value(np.ones(1).tobytes())}
-        seal(group, "model", ["a"], {"dtypes": {"a": "<f8"}, "sums": sums, "attributes": {}})
+        mark_complete(
+            group, "model", ["a"], {"dtypes": {"a": "<f8"}, "sums": sums, "attributes": {}}
+        )
     assert load_arrays(store)[0]["a"] == 1.0
     assert_nothing_else(store)
 
 
 def test_a_writer_that_may_not_overwrite_does_not_replace_a_newcomer(store):
     def write():
-        with draft(find_place(store), overwrite=False, kind="model") as group:
+        with staged_write(resolve_location(store), overwrite=False, kind="model") as group:
             save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
-            seal(group, "model", [], {"dtypes": {}, "attributes": {}})
+            mark_complete(group, "model", [], {"dtypes": {}, "attributes": {}})
 
     with pytest.raises(StoreExistsError, match="by someone else meanwhile"):
         write()
@@ -212,7 +214,7 @@ def test_a_reader_that_meets_a_replaced_store_reads_the_new_one(store):
             save_arrays(store, {"a": np.zeros(1)}, {"number": 1}, overwrite=True)
             raise StoreError("a chunk is missing")
 
-    read_store(find_place(store), "model", read)
+    read_store(resolve_location(store), "model", read)
     assert seen == [0, 1]
 
 
@@ -255,9 +257,9 @@ def test_a_symbolic_link_leads_to_the_same_store(tmp_path, monkeypatch):
 
 
 def test_a_writer_is_told_from_others_of_the_same_number():
-    with draft(find_place(url()), overwrite=False, kind="model", job={}) as group:
+    with staged_write(resolve_location(url()), overwrite=False, kind="model", job={}) as group:
         writer = group.attrs["dask_dml"]["writer"]
-        seal(group, "model", [], {})
+        mark_complete(group, "model", [], {})
     assert writer["pid"] == os.getpid()
     now_s = time.time()
     assert is_running(writer, now_s)

@@ -261,7 +261,7 @@ def stopped(first, store, *arguments, **keywords):
 def test_other_arguments_are_refused_or_begin_anew(tmp_path):
     first = write(tmp_path / "a.zarr")
     stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4))
-    with pytest.raises(StoreExistsError, match=r"other arguments.*overwrite=True to begin anew"):
+    with pytest.raises(StoreExistsError, match=r"other arguments.*overwrite=True to start over"):
         first.repartition(tmp_path / "b.zarr", "vertical", (-1, 5))
     same(first.repartition(tmp_path / "b.zarr", "vertical", (-1, 5), overwrite=True), first)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a.zarr", "b.zarr"]
@@ -418,7 +418,7 @@ def test_a_full_disk_and_then_more_room(tmp_path):
     usual = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, usual[1]))
     try:
-        with pytest.raises(StoreError, match="same call goes on from there"):
+        with pytest.raises(StoreError, match="repeat the call to resume"):
             first.repartition(tmp_path / "b.zarr", "vertical", (-1, 20))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, usual)

@@ -14,7 +14,7 @@ from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
-from dask_dml._data.zarr.locations import find_place
+from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._utils.paths import without_secrets
 from dask_dml.linear_model import Ridge
 
@@ -101,7 +101,7 @@ def test_nothing_that_is_shown_or_saved_has_a_secret(url, tmp_path):
     files = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     files += [file.getvalue() for file in MemoryFileSystem.store.values()]
     for shown in (
-        repr(dataset), dataset._repr_html_(), str(dataset._arrays), repr(find_place(url)),
+        repr(dataset), dataset._repr_html_(), str(dataset._arrays), repr(resolve_location(url)),
         repr(place), repr(model), model.history_.to_csv(), model.faults_.to_csv(), str(files),
     ):  # fmt: skip
         assert_hidden(shown)

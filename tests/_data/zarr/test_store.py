@@ -16,7 +16,7 @@ from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml import open_dataset, write_dataset
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._data.zarr.locations import find_place, list_names
+from dask_dml._data.zarr.locations import list_names, resolve_location
 from dask_dml._data.zarr.store import read_manifest, write_manifest
 from dask_dml.errors import (
     CorruptChunkError,
@@ -158,7 +158,7 @@ def test_a_foreign_zarr_store_says_how_to_write_ours(tmp_path):
 def test_a_newer_format_asks_for_a_newer_version():
     store = MemoryStore()
     write(store)
-    write_manifest(store, read_manifest(find_place(store)) | {"format": 99})
+    write_manifest(store, read_manifest(resolve_location(store)) | {"format": 99})
     with pytest.raises(StoreVersionError, match=r"format 99, .* reads 2: open it with the version"):
         open_dataset(store)
 
@@ -203,7 +203,7 @@ def test_every_flipped_bit_of_metadata_is_refused_or_without_effect(tmp_path, fi
 
 def reseal(folder: Path, change) -> None:
     """Change the metadata of an array, or the manifest, and make its checksums right again."""
-    place = find_place(folder)
+    place = resolve_location(folder)
     manifest = read_manifest(place)
     array = json.loads((folder / "X" / "zarr.json").read_text())
     change(manifest, array)
@@ -370,7 +370,7 @@ def test_a_killed_writer_leaves_no_dataset_that_opens(tmp_path):
     assert left.name.startswith(".d.zarr.")
     with pytest.raises(StoreFormatError, match="nothing at"):
         open_dataset(folder / "d.zarr")
-    with pytest.raises(StoreFormatError, match="half written: its writer was stopped"):
+    with pytest.raises(StoreFormatError, match="half written: its writer was interrupted"):
         open_dataset(left)
     write(folder / "d.zarr")
     read_all(open_dataset(folder / "d.zarr"))
@@ -380,13 +380,13 @@ def test_a_killed_writer_leaves_no_dataset_that_opens(tmp_path):
 @pytest.mark.slow
 def test_a_writer_to_s3_that_is_killed_leaves_no_dataset_that_opens(tmp_path, s3):
     kill_in_mid_write(f"{s3}/d.zarr", tmp_path)
-    with pytest.raises(StoreFormatError, match="half written: its writer was stopped"):
+    with pytest.raises(StoreFormatError, match="half written: its writer was interrupted"):
         open_dataset(f"{s3}/d.zarr")
     with pytest.raises(StoreExistsError, match="overwrite=True"):
         write(f"{s3}/d.zarr")
     write(f"{s3}/d.zarr", overwrite=True)
     read_all(open_dataset(f"{s3}/d.zarr"))
-    assert len(list_names(find_place(f"{s3}/d.zarr"))) == 2
+    assert len(list_names(resolve_location(f"{s3}/d.zarr"))) == 2
 
 
 def test_a_late_task_does_not_bring_a_draft_back(tmp_path):
@@ -395,7 +395,7 @@ def test_a_late_task_does_not_bring_a_draft_back(tmp_path):
     group = zarr.create_group(LocalStore(tmp_path / "draft"))
     array = create_array(group, "X", (4, 2), np.dtype(float), (4, 2))
     (tmp_path / "draft").rename(tmp_path / "done")
-    with pytest.raises(StoreError, match="was given up"):
+    with pytest.raises(StoreError, match="was abandoned"):
         write_chunk(array, (0, 0), np.zeros((4, 2)), np.arange(0))
     assert [p.name for p in tmp_path.iterdir()] == ["done"]
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from scipy.stats import norm
 
 from dask_dml._distributed.faults import detector as membership
-from dask_dml._distributed.faults.detector import LocalPause, PhiAccrual
+from dask_dml._distributed.faults.detector import PauseAwareClock, PhiAccrual
 
 
 def make_detector(intervals):
@@ -80,7 +80,7 @@ def test_a_long_gap_counts_no_more_than_what_is_acceptable(gap_s):
 
 
 def test_a_pause_of_the_scheduler_is_left_out():
-    clock = LocalPause(0.25, slack_s=0.5)
+    clock = PauseAwareClock(0.25, slack_s=0.5)
     clock.tick(10.0)
     assert clock.tick(3610.0) == pytest.approx(10.75)
     assert clock.resumed_s == pytest.approx(10.75)
@@ -88,7 +88,7 @@ def test_a_pause_of_the_scheduler_is_left_out():
 
 
 def test_reports_before_the_late_tick_leave_the_pause_out_too():
-    clock = LocalPause(0.25, slack_s=0.5)
+    clock = PauseAwareClock(0.25, slack_s=0.5)
     clock.tick(10.0)
     assert clock.time_s(20.0) == pytest.approx(10.75)
     assert clock.tick(20.0) == pytest.approx(10.75)
@@ -96,7 +96,7 @@ def test_reports_before_the_late_tick_leave_the_pause_out_too():
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0.0, 30.0)), max_size=40))
 def test_the_clock_never_goes_back_nor_faster_than_time(events):
-    clock = LocalPause(0.25)
+    clock = PauseAwareClock(0.25)
     now_s, time_s = 0.0, clock.tick(0.0)
     for is_tick, step_s in events:
         now_s += step_s

@@ -12,7 +12,7 @@ from support.predictor import GrowthRule
 
 from dask_dml._distributed.faults.detector import (
     FEATURES,
-    Gauge,
+    MemoryGauge,
     packaged_predictor,
     time_left_s,
 )
@@ -46,7 +46,7 @@ def test_time_left_is_the_time_to_the_memory_limit(share, slope, left_s):
 
 
 def test_a_gauge_measures_the_growth_of_the_last_seconds():
-    gauge = Gauge()
+    gauge = MemoryGauge()
     assert gauge.read(0.0, 200, 1000) == (0.2, 0.0)
     assert gauge.read(2.0, 300, 1000) == pytest.approx((0.3, 0.05))
     assert gauge.read(6.0, 700, 1000) == pytest.approx((0.7, 0.1))
@@ -56,7 +56,7 @@ def test_a_gauge_measures_the_growth_of_the_last_seconds():
 
 
 def test_without_a_memory_limit_there_are_no_shares():
-    assert Gauge().read(0.0, 200, 0) == (0.0, 0.0)
+    assert MemoryGauge().read(0.0, 200, 0) == (0.0, 0.0)
 
 
 def test_the_packaged_model_was_good_on_runs_that_it_was_not_fitted_to():

@@ -34,8 +34,8 @@ from dask_dml._distributed.faults.detector import (
     TICK_S,
     Drain,
     Evict,
+    FailureDetector,
     Inquire,
-    Membership,
     Recover,
     Suspect,
 )
@@ -197,7 +197,7 @@ def test_nobody_is_blamed_for_a_pause_of_the_scheduler(seconds):
 
 
 def test_pings_that_time_out_during_a_pause_of_the_scheduler_do_not_count():
-    membership = Membership(POLICY)
+    membership = FailureDetector(POLICY)
     for worker in ("w0", "w1"):
         membership.add_worker(worker, 0.0)
     actions = [action for tick in range(8) for action in membership.tick(tick * TICK_S)]

@@ -58,7 +58,7 @@ class Rows:
 
     def play(self, max_iter=10, seed=0, strikes=0, loss=0.0, latency_s=1e-3, block_s=0.02, **fit):
         """Return the relative gap at the end, and the seconds that it took."""
-        state = RULE.first_state(np.zeros((1, self.X.shape[1] + 1)), 1.0)
+        state = RULE.initial_state(np.zeros((1, self.X.shape[1] + 1)), 1.0)
         request = StepRequest(RULE, np.ones((1, 2)), seed, True, 0.0, state)
         progress = DescentProgress(-math.inf, max_iter, 5, False, RULE.eta)
         shares = np.full(N_BLOCKS, 1.0 / N_BLOCKS)
@@ -128,11 +128,11 @@ def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
 
 def test_key_ranges_have_hosts_of_their_own_that_may_be_lost(rows):
     for seed in range(10):
-        faults = {"seed": seed, "strikes": seed % 5, "is_rounded": seed % 2 == 1}
-        assert rows.play(**faults, most_in_range=2)[0] < 1e-3, seed
+        faults = {"seed": seed, "strikes": seed % 5, "is_quantised": seed % 2 == 1}
+        assert rows.play(**faults, max_range_size=2)[0] < 1e-3, seed
 
 
 def test_rounded_changes_end_as_near_the_optimum(rows):
     for options in ({}, {"has_datagrams": True, "loss": 0.05}):
-        gaps = [rows.play(seed=seed, is_rounded=True, **options)[0] for seed in range(4)]
+        gaps = [rows.play(seed=seed, is_quantised=True, **options)[0] for seed in range(4)]
         assert np.mean(gaps) < 1e-3

@@ -37,14 +37,14 @@ def test_every_flipped_bit_and_every_cut_is_refused(path):
 
 
 def test_other_blocks_are_refused(path):
-    with pytest.raises(IncompatibleError, match="other blocks of rows"):
+    with pytest.raises(IncompatibleError, match="different row chunks"):
         read_journal(path, (5, 4, 4))
 
 
 @pytest.mark.parametrize("content", [b"", b"09:00 started\n", bytes(range(100)), b"\x93NUMPY"])
 def test_a_file_that_is_no_journal_is_named_and_stays(path, content):
     path.write_bytes(content)
-    with pytest.raises(IncompatibleError, match=r"fit\.journal'\) is a file that is no journal"):
+    with pytest.raises(IncompatibleError, match=r"fit\.journal'\) is not a journal file"):
         read_journal(path, ROWS)
     assert path.read_bytes() == content
 
@@ -63,7 +63,7 @@ def test_a_place_that_cannot_be_written_is_refused_at_once(path, monkeypatch):
     monkeypatch.setattr(
         "dask_dml.linear_model._asynchronous.incremental_newton.TemporaryFile", refuse
     )
-    with pytest.raises(IncompatibleError, match=r"no rights.* where you may write"):
+    with pytest.raises(IncompatibleError, match=r"no rights.* that is writable"):
         read_journal(folder / "new.journal", ROWS)
 
 

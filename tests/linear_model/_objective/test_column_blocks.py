@@ -11,7 +11,7 @@ from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 from support.queries import ask_for_sums, survey_rows
 
-from dask_dml._engine.data_summary import SurveyPhases, TargetKind
+from dask_dml._engine.data_summary import DataSummaryPhases, TargetKind
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
     GammaLoss,
@@ -128,7 +128,7 @@ def test_each_owner_is_sent_only_its_own_coefficients():
 
 
 def test_a_survey_sends_the_owners_of_columns_only_the_weights():
-    phases = SurveyPhases(TargetKind.NUMBERS, tuple("abc"), (0, 1, 3))
+    phases = DataSummaryPhases(TargetKind.NUMBERS, tuple("abc"), (0, 1, 3))
     y, weight = np.arange(3.0), np.array([1.0, 0.0, 2.0])
     survey_target = phases.target_phase()
     np.testing.assert_array_equal(survey_target(Block(0, None, y, weight), None).row_values, weight)

@@ -31,10 +31,10 @@ from dask_dml._loss.losses import (
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import (
     Accuracy,
-    Determination,
-    HeldOutRequest,
     NegativeBrierScore,
     NegativeLogLoss,
+    R2Score,
+    ValidationRequest,
 )
 from dask_dml.linear_model._objective.request import Request
 
@@ -215,7 +215,7 @@ import numpy as np
 import scipy.sparse
 from dask_dml.linear_model._objective import *
 from dask_dml.linear_model._objective.folds import *
-from dask_dml.linear_model._objective.queries import LinearSurveyQuery
+from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 from dask_dml._engine.query import Block
 from dask_dml._engine.data_summary import EncodedBlock, HeldOut
 from dask_dml._engine.data_summary import TargetKind
@@ -237,7 +237,7 @@ for p, loss in [*((20, loss) for loss in losses), *wide]:
     whole = np.float64(sums.loss).tobytes() + sums.gradient.tobytes() + sums.gram.tobytes()
     found[f"{p} {loss}"] = hashlib.sha256(whole).hexdigest()
 numbers = np.arange(3000) * 0.1 + X[:3000]
-query = LinearSurveyQuery(TargetKind.NUMBERS, ("",) * 20, with_moments=True)
+query = LinearDataSummaryQuery(TargetKind.NUMBERS, ("",) * 20, with_moments=True)
 survey = query(Block(0, X.reshape(-1, 20), numbers, X[:3000] + 0.6))
 arrays = [survey.moment1, survey.moment2, survey.moments.mean, survey.moments.scatter]
 arrays.append(np.array([survey.target_moment1, survey.target_moment2, survey.weight]))
@@ -255,7 +255,7 @@ metrics = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredE
     Determination(0.1)]
 for metric, n_outputs in itertools.product(metrics, (1, 3)):
     theta = np.sin(np.arange(3 * 4 * n_outputs * 21.0) % 97).round(3).reshape(3, 4, n_outputs, 21)
-    asked = HeldOutRequest(metric, theta, np.full(20, 0.1))
+    asked = ValidationRequest(metric, theta, np.full(20, 0.1))
     target = np.arange(3000) * 7 % max(n_outputs, 2)
     sums = asked.evaluate(EncodedBlock(X.reshape(-1, 20), target, None, held_out))
     found[f"{metric} {n_outputs}"] = hashlib.sha256(sums.tobytes()).hexdigest()
@@ -286,7 +286,7 @@ def test_bits_are_the_same_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 
 
-METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), Determination(0.3)]
+METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score(0.3)]
 
 
 @pytest.mark.parametrize("metric", METRICS, ids=repr)
@@ -295,7 +295,7 @@ def test_scores_of_held_out_rows_are_those_of_numpy_for_every_memory_layout(metr
     loss = MultinomialLoss(3) if n_outputs == 3 else LogisticLoss()
     X, y, weight, _ = make_block(900, 12, loss=loss)
     theta = np.random.default_rng(1).normal(size=(2, 5, n_outputs, 13))
-    request = HeldOutRequest(metric, theta, np.full(12, 0.2))
+    request = ValidationRequest(metric, theta, np.full(12, 0.2))
     held_out = HeldOut(np.arange(900) % 2, weight)
     found = request.evaluate(EncodedBlock(X, y, None, held_out))
     strided = np.zeros((1800, 24), np.float32)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.losses import evaluate
 
-from dask_dml._engine.data_summary import TargetKind, survey_block
+from dask_dml._engine.data_summary import TargetKind, summarize_block
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.problem import Problem
@@ -30,7 +30,7 @@ class Case:
             self.target = rng.integers(0, max(2, loss.n_outputs), n).astype(np.int32)
             kind = TargetKind.CLASSES
         names = tuple("abcd")
-        survey = survey_block(kind, names, 0, self.X, self.target, self.weight)
+        survey = summarize_block(kind, names, 0, self.X, self.target, self.weight)
         self.problem = Problem(
             loss, L2Penalty(strength), 0.7, survey, fit_intercept, isotropic=isotropic
         )
@@ -165,6 +165,6 @@ def test_the_free_directions_are_those_of_the_intercepts_that_change_the_loss(lo
 
 
 def test_an_intercept_that_is_penalised_is_not_free():
-    survey = Case(SquaredLoss()).problem.survey
+    survey = Case(SquaredLoss()).problem.summary
     held = Problem(SquaredLoss(), L2Penalty(1.0), 1.0, survey, True, intercept_strength=1.0)
     assert held.free_directions.shape == (0, 5)

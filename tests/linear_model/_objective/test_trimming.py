@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml.linear_model._objective.block_sums import Statistics
-from dask_dml.linear_model._objective.queries import SeparateSums, add_trimmed, trimmed_mean
+from dask_dml.linear_model._objective.queries import PerBlockSums, add_trimmed, trimmed_mean
 
 VALUES = st.floats(-1e9, 1e9)
 
@@ -29,6 +29,6 @@ def test_a_trimmed_mean_weighs_blocks_by_their_rows():
 def test_gradients_of_many_columns_need_no_matrix():
     """Words have a million columns, and a square matrix of them no room."""
     blocks = tuple(Statistics(10, 1.0, np.full((1, 10**6), float(i)), None) for i in range(4))
-    sums = SeparateSums(blocks, ("",) * 4)
+    sums = PerBlockSums(blocks, ("",) * 4)
     found = add_trimmed(sums, np.empty(0, np.intp), np.full(10**6, 2.0))
     np.testing.assert_allclose(found.gradient, 6.0)

@@ -83,7 +83,7 @@ def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):
 @pytest.mark.parametrize("solver", [LBFGS, BlockNewton])
 @pytest.mark.parametrize("max_pairs", [10, 100])
 def test_a_quadratic_takes_no_more_rounds_than_it_has_coordinates(solver, max_pairs, monkeypatch):
-    monkeypatch.setattr("dask_dml.linear_model._solvers.first_order._MOST", max_pairs)
+    monkeypatch.setattr("dask_dml.linear_model._solvers.first_order._MAX_PAIRS", max_pairs)
     owners = Owners(SquaredLoss(), (20, 15, 25), alike=0.5)
     state = owners.solve(solver(owners.goal(1e-13)))
     assert len(owners.asked) <= owners.problem.n_coordinates

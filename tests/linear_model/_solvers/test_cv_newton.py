@@ -66,7 +66,7 @@ class Folds:
             )
             state = joint.tell(state, request, reduce(add, blocks))
             assert len(self.requests) < 80
-        assert not state.joint.find_unsolved(tol)[joint.scored].any()
+        assert not state.joint.get_unsolved_mask(tol)[joint.scored].any()
         return joint, state.joint
 
     def true_gap(self, state, number):
@@ -93,7 +93,7 @@ class Folds:
 def test_every_member_is_within_its_gap(name, tol, penalties):
     folds = Folds(name, [1e-3, 0.1, 10.0], penalties)
     joint, state = folds.solve(tol)
-    solved = np.flatnonzero(~state.find_unsolved(tol))
+    solved = np.flatnonzero(~state.get_unsolved_mask(tol))
     assert set(solved) >= set(joint.scored.ravel())
     for number in solved:
         assert folds.true_gap(state, number) <= max(state.left[number], 1e-13)
@@ -123,7 +123,7 @@ def test_with_many_rows_the_hessian_of_a_share_is_enough():
     folds = Folds("logistic", [1e-3, 1.0], n=40_000)
     joint, state = folds.solve(1e-7)
     assert 0.0 < min(asked.gram_share for (asked, *_) in folds.requests) < 0.5
-    for number in (joint.members[0, 1], joint.members[1, 0], joint.members[1, 2]):
+    for number in (joint.models[0, 1], joint.models[1, 0], joint.models[1, 2]):
         # An estimate, which is close and no bound.
         assert folds.true_gap(state, number) <= 1.1 * state.left[number]
         assert state.left[number] <= 1e-7

@@ -24,7 +24,7 @@ def test_a_sample_is_solved_with_its_own_sums_and_another_penalty():
     goal = case.goal(1e-12)
     held = goal.convexity > 0.0
     solver = SampleNewton(
-        replace(goal, convexity=np.where(held, 0.1, 0.0)), share=share, penalty=goal.convexity
+        replace(goal, convexity=np.where(held, 0.1, 0.0)), fraction=share, penalty=goal.convexity
     )
     state = case.solve(solver)
     assert state.reason == CONVERGED

@@ -65,7 +65,10 @@ class Correlated(Case):
         problem = self.problem
         return self.solve(
             ProximalNewton(
-                self.goal(1e-15, 200), problem.absolute_weights, problem.curvature, len(self.X)
+                self.goal(1e-15, 200),
+                problem.absolute_weights,
+                problem.hessian_diagonal_bound,
+                len(self.X),
             )
         )
 

@@ -63,7 +63,7 @@ def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(is_logistic
     loss, target = (LogisticLoss(), label) if is_logistic else (SquaredLoss(), y)
     case = Case(loss, X, target, penalty=ElasticNetPenalty(0.0, 300.0))
     solver = ProximalNewton.from_problem(case.problem, 1e-12, 100)
-    solver = replace(solver, shares=(0.2, 1.0))
+    solver = replace(solver, fractions=(0.2, 1.0))
     assert solver.is_screened
     whole, stored = (case.solve(solver, is_stored=is_stored) for is_stored in (False, True))
     np.testing.assert_array_equal(stored.point, whole.point)

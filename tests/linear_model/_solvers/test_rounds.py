@@ -19,7 +19,7 @@ X = np.random.default_rng(0).normal(size=(60, 2))
         (LogisticRegressionCV(cv=2, Cs=2), X[:, 0] > 0.0),
         (Ridge(), X[:, 0]),
     ],
-    ids=["rounds", "folds", "first round from the survey"],
+    ids=["rounds", "folds", "first round from the data summary"],
 )
 def test_an_executor_knows_the_number_of_each_round(model, y, monkeypatch):
     numbers = []
@@ -32,5 +32,5 @@ def test_an_executor_knows_the_number_of_each_round(model, y, monkeypatch):
     monkeypatch.setattr("dask_dml._base.runtime.LocalExecutor", Noting)
     model.set_params(runtime=dml.Runtime(client="local")).fit(X, y)
     history = model.history_
-    expected = history["round"][~history["what"].str.contains("from the survey")]
+    expected = history["round"][~history["what"].str.contains("from the data summary")]
     assert [number for number in numbers if number >= 0] == list(expected)

@@ -13,7 +13,7 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.protocol import Goal
-from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_shares
+from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
 
 GOAL = Goal(1e-8, 100, 1.0, np.ones(4), np.zeros(4))
 
@@ -52,9 +52,9 @@ def test_independent_columns_take_no_hessian():
 
 
 def test_a_sample_has_enough_rows_for_its_coordinates():
-    assert growing_shares(10_000_000, 100) == (1 / 64, 10 / 64, 1.0)
-    assert growing_shares(100_000, 1001) == (25 * 1001 / 100_000, 1.0)
-    assert growing_shares(1_000, 1001) == (1.0,)
+    assert growing_fractions(10_000_000, 100) == (1 / 64, 10 / 64, 1.0)
+    assert growing_fractions(100_000, 1001) == (25 * 1001 / 100_000, 1.0)
+    assert growing_fractions(1_000, 1001) == (1.0,)
 
 
 class Quadratic:

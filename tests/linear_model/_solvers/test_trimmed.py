@@ -15,7 +15,7 @@ import dask_dml as dml
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model import Lasso, LogisticRegression
-from dask_dml.linear_model._objective.queries import SumsOfBlocks
+from dask_dml.linear_model._objective.queries import PerBlockQuery
 from dask_dml.linear_model._objective.request import Request
 
 RNG = np.random.default_rng(5)
@@ -38,10 +38,10 @@ def ten_workers(request, monkeypatch):
 
     class TenWorkers(LocalExecutor):
         def ask(self, query, round=-1):
-            if not isinstance(query, Request | SumsOfBlocks):
+            if not isinstance(query, Request | PerBlockQuery):
                 return super().ask(query, round)
             request = query if isinstance(query, Request) else query.request
-            result = super().ask(SumsOfBlocks(request), round)
+            result = super().ask(PerBlockQuery(request), round)
             blocks = [
                 replace(block, gradient=spoil(block.gradient)) if number in WRONG else block
                 for number, block in enumerate(result.total.blocks)

@@ -1,6 +1,6 @@
 """A simulated cluster on a virtual clock, which runs the package's own state machines.
 
-`Membership` judges the workers, and `RoundRecovery` decides what is attempted again. Only the
+`FailureDetector` judges the workers, and `RoundRecovery` decides what is attempted again. Only the
 machines, the network and Dask itself are simulated. This runs thousands of schedules of faults, and
 each of them again from its seed.
 """

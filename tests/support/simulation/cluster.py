@@ -8,8 +8,8 @@ It models these rules of Dask:
 - A result stays on its worker until it is fetched.
 - Nannies restart killed workers.
 
-The fault monitor hands events to `Membership` and carries out its verdicts, as the real scheduler's
-plugin does.
+The fault monitor hands events to `FailureDetector` and carries out its verdicts, as the real
+scheduler's plugin does.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from dask_dml._distributed.faults.detector import (
     Action,
     Drain,
     Evict,
+    FailureDetector,
     Inquire,
-    Membership,
     Recover,
     Suspect,
 )
@@ -66,7 +66,7 @@ class SimulatedCluster:
     ) -> None:
         self.clock = clock
         self.network = Network(clock, rng, noise)
-        self.membership = Membership(policy, seed=rng.getrandbits(32))
+        self.membership = FailureDetector(policy, seed=rng.getrandbits(32))
         self.machines: list[Machine] = []
         self.workers: dict[str, Process] = {}
         # All workers so far. Evicted ones may still run.
@@ -172,7 +172,7 @@ class SimulatedCluster:
         self.workers[worker] = self.known[worker] = process
         self.membership.add_worker(worker, self.clock.now_s)
         self._adapt()
-        self._listener("worker-joined", worker, "new with the scheduler", (), False)
+        self._listener("worker-joined", worker, "registered with the scheduler", (), False)
         # Its plugin comes a moment later.
         self.clock.after(0.1 + 0.3 * self.rng.random(), self._heartbeat, process)
         if self.noise.holds_per_h:

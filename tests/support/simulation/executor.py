@@ -13,14 +13,14 @@ from unittest import mock
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import Trained, Trainer
+from dask_dml._asynchronous.membership import Trainer, TrainingResult
 from dask_dml._asynchronous.runner import TrainingQuery
 from dask_dml._data.block_source import Source
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, RoundResult
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.queries import SumsOfBlocks
+from dask_dml.linear_model._objective.queries import PerBlockQuery
 from dask_dml.linear_model._objective.request import Request
 from support.simulation.programs import n_gradients
 from support.simulation.training import SimulatedTraining
@@ -77,11 +77,11 @@ class SimulatedExecutor(LocalExecutor):
         """Ask blocks, and take virtual time for a round in step or for a training."""
         if isinstance(query, TrainingQuery):
             return self._train(query.trainer)
-        if not isinstance(query, Request | SumsOfBlocks):
+        if not isinstance(query, Request | PerBlockQuery):
             return super().ask(query, round)
         request = query if isinstance(query, Request) else query.request
         machines, self._n_rounds = self._machines, self._n_rounds + 1
-        result = super().ask(SumsOfBlocks(request), round)
+        result = super().ask(PerBlockQuery(request), round)
         sums = list(result.total.blocks)
         last = list(self._assigned)[-1]
         if machines.spoil is not None:
@@ -108,16 +108,16 @@ class SimulatedExecutor(LocalExecutor):
             for block in blocks:
                 workers[block] = worker
         total: Any = reduce(add, sums)
-        if isinstance(query, SumsOfBlocks):
+        if isinstance(query, PerBlockQuery):
             total = replace(result.total, blocks=(*sums,), workers=(*workers,))
         return RoundResult(total, seconds, busy_s, 1, faults, passes=request.share)
 
-    def _train(self, trainer: Trainer) -> RoundResult[Trained]:
+    def _train(self, trainer: Trainer) -> RoundResult[TrainingResult]:
         """Train with one part for each worker, on the virtual clock."""
         machines = self._machines
         blocks = dict(enumerate(self._open(range(self._n_blocks))))
         assigned = list(self._assigned.values())
         run = SimulatedTraining(trainer, blocks, assigned, machines.block_s, seed=machines.seed)
-        result, seconds = Trained(run.play(math.inf)), run.network.clock.now_s
+        result, seconds = TrainingResult(run.play(math.inf)), run.network.clock.now_s
         machines.now_s += seconds
         return RoundResult(result, seconds, dict.fromkeys(self._assigned, seconds), 1)

@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dask_dml._asynchronous.membership import (
-    DIRECTORY,
+    RENDEZVOUS,
     Call,
-    Directory,
     OnBlock,
     Program,
+    Rendezvous,
     Start,
     Until,
 )
@@ -47,7 +47,7 @@ class SimulatedNetwork:
 
     def __init__(self, seed: int = 0, latency_s: float = 0.0, loss: float = 0.0) -> None:
         self.clock = VirtualClock()
-        self.directory = Directory()
+        self.directory = Rendezvous()
         self.processes: dict[str, SimulatedProcess] = {}
         self._random = random.Random(seed)
         self._latency_s, self._loss = latency_s, loss
@@ -62,7 +62,7 @@ class SimulatedNetwork:
         message = _freeze(message)
 
         def arrive() -> None:
-            if to == DIRECTORY:
+            if to == RENDEZVOUS:
                 self.deliver(answer, self.directory.handle(message))
             elif (process := self.processes.get(to)) is not None and process.handler is not None:
                 handler = process.handler
@@ -72,7 +72,7 @@ class SimulatedNetwork:
             if not self._is_lost():
                 self.deliver(answer, _freeze(message))
 
-        if to == DIRECTORY or not self._is_lost():
+        if to == RENDEZVOUS or not self._is_lost():
             self.deliver(arrive)
 
     def _is_lost(self) -> bool:
