@@ -206,7 +206,7 @@ class _NaiveBayes(Estimator):
         """Predict the most probable class of each sample; the result is lazy if X is lazy."""
         check_is_fitted(self)
         labels = self._map(partial(_predict_labels, self.classes_), X, self.classes_.dtype)
-        return as_predictions(labels)
+        return as_predictions(labels, self)
 
     def predict_joint_log_proba(self, X: Any) -> Any:
         """Predict the joint log-probabilities log P(x, y), shape (n_samples, n_classes)."""

@@ -202,7 +202,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if is_aligned and isinstance(empty, np.ndarray) and empty.ndim <= 2:
             columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None
             mapped = map_frame(apply, blocks, empty.dtype, columns)
-            return as_predictions(mapped) if method == "predict" else mapped
+            return as_predictions(mapped, self._model) if method == "predict" else mapped
         result = map_rows(apply, blocks, empty.dtype, empty.shape[1:])
         if scipy.sparse.issparse(empty):
             return da.Array(result.dask, result.name, result.chunks, meta=empty)

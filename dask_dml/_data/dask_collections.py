@@ -482,13 +482,21 @@ def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
     return pd.DataFrame(rows, part.index, columns)
 
 
-def as_predictions(rows: Any) -> Any:
-    """Turn 1-D predictions for a dask frame into an aligned Series; return others unchanged."""
+def as_predictions(rows: Any, model: Any = None) -> Any:
+    """Turn 1-D predictions for a dask frame into an aligned Series; return others unchanged.
+
+    If the classes of ``model`` are strings, the Series gets a string dtype: Dask cannot write a
+    column of Python objects to Parquet.
+    """
     if not (is_of_frame(rows) and rows.ndim == 1):
         return rows
     from dask_dml._data.predictions import PredictedSeries
 
-    frame, dtype = rows.encoding.frame, "str" if rows.dtype.kind == "U" else rows.dtype
+    classes = getattr(model, "classes_", ()) if rows.dtype.kind == "O" else ()
+    is_text = rows.dtype.kind == "U" or (
+        len(classes) > 0 and all(isinstance(c, str) for c in classes)
+    )
+    frame, dtype = rows.encoding.frame, "str" if is_text else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
     series = frame.map_partitions(
         _as_series, rows.encoding.converter, dtype, meta=meta, token="predict"

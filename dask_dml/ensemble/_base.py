@@ -353,7 +353,7 @@ class TreeEstimator(RunParameters, Estimator):
             quantile, depending on the loss. A dask DataFrame gives a dask Series aligned with it.
         """
         check_is_fitted(self)
-        return as_predictions(self._map_raw_predictions(X, *self._prediction()))
+        return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
         """Return the function that maps raw predictions (n, K) to predictions, and its dtype."""

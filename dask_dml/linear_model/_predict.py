@@ -64,7 +64,7 @@ class FittedLinearModel(Estimator):
             is a dask Series aligned with X.
         """
         self._check_whole("predict alone")
-        return as_predictions(self._map_raw_predictions(X, *self._prediction()))
+        return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
 
     def _prediction(self) -> tuple[Finish, Any]:
         """Return the function that converts raw predictions to predictions, and its dtype."""

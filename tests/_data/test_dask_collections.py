@@ -18,15 +18,20 @@ import pytest
 import xarray as xr
 import zarr
 from dask import delayed
+from sklearn.base import clone
 from sklearn.exceptions import DataConversionWarning
 from sklearn.metrics import accuracy_score
 from sklearn.model_selection import GridSearchCV, KFold, ShuffleSplit, cross_val_score
+from sklearn.tree import DecisionTreeClassifier
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
 from dask_dml._data.inputs import open_rows
+from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LinearRegression, LogisticRegression, PoissonRegressor, Ridge
+from dask_dml.naive_bayes import GaussianNB
+from dask_dml.wrappers import ParallelPostFit
 
 N = 60
 COUNT = np.arange(N) * 7 % 11
@@ -367,6 +372,24 @@ def test_scorers_take_predictions_for_a_dask_frame():
     found = cross_val_score(model, X, y, cv=3, scoring="f1", error_score="raise")
     np.testing.assert_allclose(found, expected)
     assert accuracy_score(LATE, model.fit(X, y).predict(X)) == model.score(X, y)
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        LogisticRegression(),
+        GaussianNB(),
+        HistGradientBoostingClassifier(max_iter=2),
+        ParallelPostFit(DecisionTreeClassifier()),
+    ],
+    ids=lambda model: type(model).__name__,
+)
+def test_predicted_text_labels_can_be_written_to_parquet(model, tmp_path):
+    X = PLAIN.astype(float)
+    model = clone(model).fit(X, np.where(LATE, "late", "on time").astype(object))
+    frame = dd.from_pandas(X, npartitions=2)
+    frame.assign(predicted=model.predict(frame)).to_parquet(tmp_path)
+    assert pd.read_parquet(tmp_path)["predicted"].tolist() == model.predict(X).tolist()
 
 
 def test_frames_can_be_split_whichever_package_is_imported_first():
