@@ -27,14 +27,14 @@ from dask_dml._data.columns.branches import (
     stack_frames,
 )
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.stand_ins import SurrogateSample, make_summariser
 from dask_dml._data.columns.summaries import sum_partitions
-from dask_dml._data.dask_collections import (
+from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import (
     FrameEncoding,
     as_frame,
     has_partitions,
     is_dask_frame,
-    is_frame,
     map_partitions,
     unchanged,
 )
@@ -45,7 +45,7 @@ from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._monitoring.stages import track_call
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._scalers import LazyTransformer, open_table
+from dask_dml.preprocessing._base import LazyTransformer, open_table
 
 __all__ = ["ColumnTransformer", "make_column_selector", "make_column_transformer"]
 

@@ -8,10 +8,10 @@ import numpy as np
 import pandas as pd
 import sklearn.impute
 
-from dask_dml._data.columns.stand_ins import SurrogateSample
+from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.dtypes import check_numeric, float_type
 from dask_dml.errors import IncompatibleError
-from dask_dml.preprocessing._scalers import LazyTransformer, plain_text
+from dask_dml.preprocessing._base import LazyTransformer, plain_text
 
 __all__ = ["SimpleImputer"]
 

@@ -22,7 +22,8 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.estimator import Estimator, rollback_on_error
 from dask_dml._base.runtime import Runtime
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import as_predictions, check_finite, compute_columns
+from dask_dml._data.conversion import check_finite, compute_columns
+from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, TargetKind, aligned_weight, summarize_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query

@@ -31,17 +31,9 @@ from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, 
 from dask_dml._base.runtime import Runtime
 from dask_dml._data.block_source import DaskSource, dask_source
 from dask_dml._data.compute import run, sent_once_if_large
-from dask_dml._data.dask_collections import (
-    align_row_chunks,
-    as_predictions,
-    delayed_chunks,
-    is_of_frame,
-    known_lengths,
-    lazy_arrays,
-    map_frame,
-    map_rows,
-    open_blocks,
-)
+from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks, known_lengths, map_rows
+from dask_dml._data.dask_frames import as_predictions, is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._distributed.locality import load_into_this_process

@@ -27,7 +27,8 @@ from dask_dml._base.persistence import Storable
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.block_source import Source
-from dask_dml._data.dask_collections import has_partitions, map_frame, map_rows
+from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset

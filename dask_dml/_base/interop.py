@@ -18,7 +18,8 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import freeze_frames, is_dask_frame, unwrap_array
+from dask_dml._data.conversion import unwrap_array
+from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.errors import IncompatibleError

@@ -1,8 +1,10 @@
 """Public versions of `read_frame` and `ingest`, which report progress because they can be slow."""
 
-from dask_dml._data.io import ingest as ingestion
-from dask_dml._data.io import read_frame as frames
+from dask_dml._data.io.ingest import ingest
+from dask_dml._data.io.read_frame import read_frame
 from dask_dml._monitoring.stages import with_progress
 
-read_frame = with_progress(frames.read_frame, "reading the files")
-ingest = with_progress(ingestion.ingest, "reading the table")
+__all__ = ["ingest", "read_frame"]
+
+read_frame = with_progress(read_frame, "reading the files")
+ingest = with_progress(ingest, "reading the table")

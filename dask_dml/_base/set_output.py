@@ -18,7 +18,8 @@ from scipy.sparse import issparse
 from sklearn.base import TransformerMixin
 from sklearn.utils._set_output import ADAPTERS_MANAGER, _get_output_config
 
-from dask_dml._data.dask_collections import EncodedRows, is_dask_frame, is_frame, is_of_frame
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._data.dtypes import as_pandas
 from dask_dml._matrix.categorical import CategoricalBlock
 

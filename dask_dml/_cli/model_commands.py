@@ -33,7 +33,7 @@ from dask_dml._cli.common import (
     shared_option,
     use_cluster,
 )
-from dask_dml._data.dask_collections import EncodedRows, is_dask_frame
+from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model, read_frame, write_frame

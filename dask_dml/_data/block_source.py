@@ -31,7 +31,7 @@ from dask.optimization import cull
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
-from dask_dml._data.dask_collections import align_row_chunks, delayed_chunks, with_known_chunks
+from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks, with_known_chunks
 from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (

@@ -21,7 +21,7 @@ from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import BlockGrid
-from dask_dml._data.dask_collections import count_rows, freeze_frames
+from dask_dml._data.dask_frames import count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
 
 if TYPE_CHECKING:

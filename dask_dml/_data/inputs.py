@@ -16,21 +16,22 @@ from sklearn.utils.validation import check_array, check_X_y
 from dask_dml._data.block_source import ArraySource, Source, dask_source
 from dask_dml._data.chunking import choose_grid
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.dask_collections import (
-    EncodedRows,
-    align_row_chunks,
-    as_chunked_array,
+from dask_dml._data.conversion import (
     column_names,
-    is_dask_frame,
     is_frame,
-    known_lengths,
     lazy_arrays,
-    map_rows,
-    ravel_column,
     read_local_features,
     refuse_missing,
     unwrap_array,
 )
+from dask_dml._data.dask_arrays import (
+    align_row_chunks,
+    as_chunked_array,
+    known_lengths,
+    map_rows,
+    ravel_column,
+)
+from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
 from dask_dml._data.parties.federated_dataset import OwnedDataset, TransformedRows, require_target

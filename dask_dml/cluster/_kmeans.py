@@ -18,7 +18,8 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.estimator import Estimator, RunParameters, ask, train
 from dask_dml._base.set_output import RowTransformer
-from dask_dml._data.dask_collections import as_predictions, check_finite
+from dask_dml._data.conversion import check_finite
+from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import MIN_GROUP_ROWS

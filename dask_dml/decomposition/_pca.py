@@ -20,7 +20,9 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.estimator import Estimator, RunParameters
 from dask_dml._base.set_output import RowTransformer, like_rows
-from dask_dml._data.dask_collections import check_finite, has_partitions, map_frame, map_rows
+from dask_dml._data.conversion import check_finite
+from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.blas import single_threaded_blas

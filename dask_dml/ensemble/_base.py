@@ -25,7 +25,8 @@ from dask_dml._data.columns.category_codes import (
     detect_categorical_features,
     get_table_meta,
 )
-from dask_dml._data.dask_collections import as_predictions, compute_columns
+from dask_dml._data.conversion import compute_columns
+from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder, TargetKind
 from dask_dml._engine.query import Block

@@ -20,14 +20,14 @@ import numpy as np
 import pandas as pd
 from dask.delayed import delayed
 
-from dask_dml._data.dask_collections import (
+from dask_dml._data.conversion import unwrap_array
+from dask_dml._data.dask_arrays import known_lengths
+from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
     compose_converters,
     is_dask_frame,
-    known_lengths,
     unchanged,
-    unwrap_array,
 )
 from dask_dml._data.dtypes import is_missing_value, value_type
 from dask_dml.errors import DataError

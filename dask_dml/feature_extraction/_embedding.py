@@ -24,7 +24,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
-from dask_dml._data.dask_collections import FrameEncoding
+from dask_dml._data.dask_frames import FrameEncoding
 from dask_dml._utils.param_validation import (
     Count,
     check_parameters,

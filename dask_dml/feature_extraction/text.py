@@ -25,7 +25,8 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._data.columns.summaries import sum_partitions
 from dask_dml._data.compute import run_sum
-from dask_dml._data.dask_collections import EncodedRows, FrameEncoding, delayed_chunks
+from dask_dml._data.dask_arrays import delayed_chunks
+from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents

@@ -26,13 +26,9 @@ from dask_dml._base.runtime import Runtime
 from dask_dml._data.columns.category_codes import as_table
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import (
-    align_row_chunks,
-    delayed_chunks,
-    lazy_arrays,
-    open_blocks,
-    unchanged,
-)
+from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks
+from dask_dml._data.dask_frames import open_blocks, unchanged
 from dask_dml._data.dtypes import (
     NUMBER,
     TIME,

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import clone
 
-from dask_dml._data.dask_collections import compute_known_columns
+from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.solver import CONVERGED

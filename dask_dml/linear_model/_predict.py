@@ -22,13 +22,9 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.estimator import Estimator
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import (
-    LazyRows,
-    as_predictions,
-    check_finite,
-    has_partitions,
-    map_rows,
-)
+from dask_dml._data.conversion import check_finite
+from dask_dml._data.dask_arrays import LazyRows, map_rows
+from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.data_summary import TargetKind
 from dask_dml._matrix.operations import column_edges

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
-from dask_dml._data.dask_collections import compute_known_columns
+from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.join import JoinedRows
 from dask_dml.errors import DataError, IncompatibleError

@@ -15,7 +15,7 @@ from sklearn.metrics._scorer import _MultimetricScorer, _PassthroughScorer, _Sco
 from sklearn.utils.metadata_routing import get_routing_for_object
 
 from dask_dml._base.interop import to_memory
-from dask_dml._data.dask_collections import compute_columns, compute_known_columns
+from dask_dml._data.conversion import compute_columns, compute_known_columns
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 
 

@@ -18,12 +18,8 @@ from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import (
-    align_row_chunks,
-    lazy_arrays,
-    map_rows,
-    with_known_chunks,
-)
+from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.dask_arrays import align_row_chunks, map_rows, with_known_chunks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import IncompatibleError

@@ -24,15 +24,9 @@ from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
 
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import current_workers, run, using_cluster
-from dask_dml._data.dask_collections import (
-    freeze_frames,
-    is_dask_frame,
-    join_chunks,
-    unchanged,
-    unwrap_array,
-    warn_of_order,
-    with_known_chunks,
-)
+from dask_dml._data.conversion import unwrap_array, warn_of_order
+from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
+from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location

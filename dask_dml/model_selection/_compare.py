@@ -16,7 +16,7 @@ from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 from sklearn.utils import _safe_indexing
 
 from dask_dml._base.interop import takes_lazy_data, to_memory
-from dask_dml._data.dask_collections import compute_known_columns
+from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate

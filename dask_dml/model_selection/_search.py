@@ -25,7 +25,7 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import _num_samples
 
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
-from dask_dml._data.dask_collections import compute_columns
+from dask_dml._data.conversion import compute_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warned_once
 from dask_dml._engine.checkpoint import Checkpoint

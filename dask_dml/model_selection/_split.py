@@ -25,17 +25,9 @@ from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import (
-    compute_columns,
-    count_rows,
-    freeze_frames,
-    is_dask_frame,
-    known_lengths,
-    lazy_arrays,
-    unwrap_array,
-    warn_of_order,
-    with_known_chunks,
-)
+from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array, warn_of_order
+from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
+from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
 from dask_dml._data.indexing import take_partitions
 from dask_dml._data.inputs import open_rows

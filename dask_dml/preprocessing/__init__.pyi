@@ -1,13 +1,13 @@
 from ._categories import Categorizer as Categorizer
 from ._categories import DummyEncoder as DummyEncoder
 from ._categories import LabelEncoder as LabelEncoder
+from ._encoders import OneHotEncoder as OneHotEncoder
+from ._encoders import OrdinalEncoder as OrdinalEncoder
 from ._nonlinear import BlockTransformer as BlockTransformer
 from ._nonlinear import PolynomialFeatures as PolynomialFeatures
 from ._nonlinear import QuantileTransformer as QuantileTransformer
 from ._nonlinear import SplineTransformer as SplineTransformer
 from ._scalers import MinMaxScaler as MinMaxScaler
-from ._scalers import OneHotEncoder as OneHotEncoder
-from ._scalers import OrdinalEncoder as OrdinalEncoder
 from ._scalers import RobustScaler as RobustScaler
 from ._scalers import StandardScaler as StandardScaler
 from ._table_vectorizer import TableVectorizer as TableVectorizer

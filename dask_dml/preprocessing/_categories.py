@@ -16,17 +16,16 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
-from dask_dml._data.dask_collections import (
+from dask_dml._data.conversion import (
     column_names,
     compute_known_columns,
-    is_dask_frame,
     is_frame,
     lazy_arrays,
-    map_partitions,
-    ravel_column,
     refuse_missing,
     unwrap_array,
 )
+from dask_dml._data.dask_arrays import ravel_column
+from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import as_pandas
 from dask_dml.errors import DataError
 

@@ -15,10 +15,11 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array
 
-from dask_dml._data.columns.stand_ins import SurrogateSample
-from dask_dml._data.dask_collections import FrameEncoding, is_dask_frame, map_partitions, map_rows
+from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_frames import FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._matrix.operations import empty_csr
-from dask_dml.preprocessing._scalers import NumberTransformer
+from dask_dml.preprocessing._base import NumberTransformer
 
 
 class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeatures):

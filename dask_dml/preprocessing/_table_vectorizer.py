@@ -42,15 +42,9 @@ from dask_dml._data.columns.schema import (
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml._data.compute import cluster_client
-from dask_dml._data.dask_collections import (
-    EncodedRows,
-    FrameEncoding,
-    column_names,
-    compute_known_columns,
-    is_dask_frame,
-    known_lengths,
-    unwrap_array,
-)
+from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
+from dask_dml._data.dask_arrays import known_lengths
+from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
 from dask_dml._data.dtypes import are_named_rows, default_names
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.file_schema import CsvOptions, list_files

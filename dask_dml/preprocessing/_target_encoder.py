@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml._data.columns.stand_ins import ColumnValues, SurrogateSample
+from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
     GROUP_COLUMN,
     MAX_TARGET_CLASSES,
@@ -25,19 +25,19 @@ from dask_dml._data.columns.target_sums import (
     add_moments,
     group_rows,
 )
-from dask_dml._data.dask_collections import (
+from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.dask_arrays import align_row_chunks
+from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
-    align_row_chunks,
     as_frame,
     bind_converter,
     freeze_frames,
     is_dask_frame,
-    lazy_arrays,
     unchanged,
 )
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._scalers import Encoder
+from dask_dml.preprocessing._encoders import Encoder
 
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 

@@ -12,18 +12,17 @@ import pandas as pd
 from dask.delayed import Delayed, delayed
 from scipy.sparse import csr_matrix, hstack, issparse
 
-from dask_dml._data.columns.stand_ins import SurrogateSample
+from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.columns.target_sums import GROUP_COLUMN
-from dask_dml._data.dask_collections import (
+from dask_dml._data.conversion import read_local_features, unwrap_array
+from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
     bind_converter,
     compose_converters,
     freeze_frames,
     is_dask_frame,
-    read_local_features,
     unchanged,
-    unwrap_array,
 )
 from dask_dml._data.dtypes import check_numeric, non_numeric_kind
 from dask_dml._matrix.categorical import CategoricalBlock

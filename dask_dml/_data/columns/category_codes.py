@@ -16,7 +16,8 @@ from sklearn.utils.validation import _check_categorical_features
 
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.columns.encoders import FEW_ROWS, NamedBlock
-from dask_dml._data.dask_collections import is_dask_frame, is_frame, map_partitions
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import NUMERIC, as_text, factorise, read_codes, type_of
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml.errors import DataError

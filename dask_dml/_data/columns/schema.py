@@ -36,12 +36,7 @@ from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, Numb
 from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary, release_unused_memory
 from dask_dml._data.compute import run
-from dask_dml._data.dask_collections import (
-    EncodedRows,
-    FrameEncoding,
-    is_dask_frame,
-    map_partitions,
-)
+from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._data.dtypes import ANY_FORM, Column, as_text, is_missing_value, plain_column
 from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import (

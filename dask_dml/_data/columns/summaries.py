@@ -23,7 +23,8 @@ from dask_dml._data.columns import parse_text, target_sums
 from dask_dml._data.columns.dates import as_days, time_parts
 from dask_dml._data.columns.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._data.compute import run_sum
-from dask_dml._data.dask_collections import is_dask_frame, pair_partitions
+from dask_dml._data.conversion import pair_partitions
+from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dtypes import (
     ANY_FORM,
     CATEGORY,

@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._data.dask_collections import refuse_missing
+from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dtypes import as_text, factorise, plain_values
 from dask_dml.errors import DataError
 

@@ -22,12 +22,7 @@ import scipy.sparse
 from dask.delayed import delayed
 
 from dask_dml._data.chunking import Layout
-from dask_dml._data.columns.encoders import (
-    CategoryEncoder,
-    Encoder,
-    NumberEncoder,
-    TableEncoder,
-)
+from dask_dml._data.columns.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
 from dask_dml._data.columns.parse_text import NumberFormat, read_numbers
 from dask_dml._data.columns.schema import encode_table
 from dask_dml._data.columns.summaries import (
@@ -36,7 +31,9 @@ from dask_dml._data.columns.summaries import (
     drop_incomplete,
     summarise_table,
 )
-from dask_dml._data.dask_collections import is_dask_frame, lazy_arrays, with_known_chunks
+from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.dask_arrays import with_known_chunks
+from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.dtypes import (
     NUMERIC,

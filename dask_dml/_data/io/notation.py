@@ -15,7 +15,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from dask_dml._data.columns.parse_text import ISO
-from dask_dml._data.dask_collections import is_dask_frame, is_frame
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import is_dask_frame
 
 ATTRIBUTE = "dask_dml.notation"
 

@@ -17,14 +17,8 @@ from scipy.sparse import issparse
 
 from dask_dml._data.chunking import BlockGrid, Layout, make_grid
 from dask_dml._data.compute import cluster_client, run, using_cluster
-from dask_dml._data.dask_collections import (
-    Sliced,
-    delayed_chunks,
-    is_frame,
-    lazy_arrays,
-    unwrap_array,
-    with_known_chunks,
-)
+from dask_dml._data.conversion import is_frame, lazy_arrays, unwrap_array
+from dask_dml._data.dask_arrays import Sliced, delayed_chunks, with_known_chunks
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import (
     check_numeric,

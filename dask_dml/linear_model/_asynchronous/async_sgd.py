@@ -106,7 +106,7 @@ class AsynchronousDescent:
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         first, *others = self.key_ranges
-        states = [DescentState(self, first), *(KeyRangeState(self, each) for each in others)]
+        states = [LeadingRangeState(self, first), *(KeyRangeState(self, each) for each in others)]
         hosts = [ServerHost(registration, state, n) for n, state in enumerate(states)]
         datagrams: dict[int, Message] = {}  # the latest datagram from each block
 
@@ -217,7 +217,7 @@ class KeyRangeState(ServerState):
         return Message("parameters", {}, {"state": self.state})
 
 
-class DescentState(KeyRangeState):
+class LeadingRangeState(KeyRangeState):
     """State of the first key range, which also weights the updates and decides when to stop."""
 
     def __init__(self, fit: AsynchronousDescent, columns: slice) -> None:

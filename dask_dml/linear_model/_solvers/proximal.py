@@ -40,7 +40,7 @@ from dask_dml.linear_model._solvers.protocol import (
 )
 
 NARROW_TERMS = 150  # up to this many terms, a full Hessian costs little more than a gradient
-ROUNDING = 1e-13  # rounding error of a gradient, relative to its largest summand
+_GRADIENT_RTOL = 1e-13  # rounding error of a gradient, relative to its largest summand
 # Rounding in sums over many rows can make a gradient exceed its L1 weight by this fraction.
 _TIGHT = 1e-12
 # If the largest alpha of a path is below this value, scikit-learn uses this value for all alphas.
@@ -187,10 +187,10 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     def _rounding(self, l1_weights: Array, value: float) -> Array:
         """Return the rounding error in the amount by which the gradient exceeds the L1 weights."""
         if self.negative_weights is None:
-            return ROUNDING * l1_weights
+            return _GRADIENT_RTOL * l1_weights
         # Under a non-negativity constraint the weights may be zero, so add a term that scales with
         # the objective.
-        return ROUNDING * (l1_weights + float(np.sqrt(2.0 * abs(value))))
+        return _GRADIENT_RTOL * (l1_weights + float(np.sqrt(2.0 * abs(value))))
 
     def _weights(self, state: ProximalNewtonState) -> Array:
         """Return the L1 weights of the current stage, including its margin."""
@@ -248,7 +248,7 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
             moved[active] += direction @ rows
         # Rounding may make the dual point infeasible. Rescaling it to be feasible adds this much to
         # the gap.
-        gap += ROUNDING * abs(evaluation.value)
+        gap += _GRADIENT_RTOL * abs(evaluation.value)
         excess = excess_over_weights(moved, self.l1_weights, negative_weights)
         slack = self._rounding(self.l1_weights, evaluation.value) - excess
         uncertified = slack < np.sqrt(self.curvature * decrement2)
@@ -487,7 +487,7 @@ def minimise_model(
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
         excess = np.where(working | ~usable, -np.inf, excess)
         size = np.abs(linear) + l1_weights + root * float(root @ np.abs(point))
-        joining = np.flatnonzero(excess > ROUNDING * size)
+        joining = np.flatnonzero(excess > _GRADIENT_RTOL * size)
         if not len(joining):
             return point
         max_new = max(20, 2 * len(active))
@@ -514,7 +514,7 @@ def _minimise_working_set(
         violation = np.abs(
             least_subgradient(point, hessian @ point + linear, l1_weights, negative_weights)
         )
-        if np.all(violation <= ROUNDING * (size + root * float(root @ np.abs(point)))):
+        if np.all(violation <= _GRADIENT_RTOL * (size + root * float(root @ np.abs(point)))):
             return point
         exact, signs = point.copy(), np.sign(point)
     return point

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.columns import target_sums
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame
-from dask_dml._data.dask_collections import FrameEncoding, as_frame, bind_converter, unchanged
+from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
 from dask_dml._data.dtypes import cast_categories
 from dask_dml._matrix.statistics import ColumnStatistics
 from dask_dml.errors import DataError

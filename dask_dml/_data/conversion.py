@@ -1,0 +1,285 @@
+"""Convert and check features, targets, weights and ids from any supported container.
+
+This module serves `inputs.open_rows` and the functions that write datasets. Lazy inputs become dask
+arrays, with the help of `dask_arrays` and `dask_frames`.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Sequence
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import dask.array as da
+import numpy as np
+from dask.base import is_dask_collection
+from numpy.typing import NDArray
+
+from dask_dml._data.compute import run
+from dask_dml._data.dask_arrays import (
+    LazyRows,
+    align_row_chunks,
+    as_chunked_array,
+    delayed_chunks,
+    ravel_column,
+)
+from dask_dml._data.dask_frames import (
+    EncodedRows,
+    FramePartitions,
+    arrays_from_partitions,
+    delayed_partitions,
+    has_partitions,
+    is_dask_frame,
+    open_blocks,
+    partitions_of,
+)
+from dask_dml._data.dtypes import (
+    as_pandas,
+    float_type,
+    frame_block,
+    is_sparse,
+    object_block,
+    plain_values,
+)
+from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError
+
+
+def unwrap_array(values: Any, argument: str) -> Any:
+    """Normalise the many supported input types to the few that the rest of this module accepts.
+
+    An xarray DataArray is replaced by its underlying array. Zarr, HDF5 and other chunked arrays
+    become dask arrays aligned with their chunks, masked values become missing values, and polars
+    and PyArrow data becomes pandas data. Everything else is returned unchanged. For inputs that the
+    user must convert first, a DataError explains how.
+    """
+    module = type(values).__module__.partition(".")[0]
+    if module == "xarray":
+        if not hasattr(type(values), "data"):
+            raise DataError(
+                f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
+                f"{argument}.to_dask_dataframe()[[...]]"
+            )
+        if values.chunks is None and not values._in_memory:  # `data` would read the whole file
+            chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
+            return as_chunked_array(values.copy(deep=False), chunks)  # xarray caches a full read.
+        return unwrap_array(values.data, argument)
+    if module == "polars" and hasattr(values, "collect"):
+        raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
+    if isinstance(values, np.ma.MaskedArray):
+        return _fill_masked(values)
+    if isinstance(values, da.Array) and isinstance(values._meta, np.ma.MaskedArray):
+        dtype = _fill_masked(np.ma.masked_all(1, values.dtype)).dtype
+        fill: Any = _fill_masked
+        meta = np.empty((0,) * values.ndim, dtype)
+        return da.map_blocks(fill, values, dtype=dtype, meta=meta)
+    if is_dask_frame(values):
+        name, rows = vars(values).get("_transformed", ("", None))
+        return rows if name == values._name else values  # In-place changes alter the name.
+    if isinstance(values, EncodedRows) and values.name != values.encoded_name:
+        # The array was modified in place, so its encoding no longer describes it.
+        return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
+    if isinstance(values, np.ndarray | da.Array):
+        return values
+    if is_dask_collection(values):
+        raise DataError(
+            f"{argument} is a dask {type(values).__name__}: make an array or a DataFrame of it, "
+            "for example with dask.array.from_delayed or bag.to_dataframe()"
+        )
+    if all(hasattr(values, name) for name in ("chunks", "shape", "dtype", "__getitem__")):
+        return as_chunked_array(values, values.chunks)
+    return as_pandas(values)
+
+
+def _fill_masked(values: Any) -> NDArray[Any]:
+    """Replace masked values with NaN, or with None in non-numeric arrays."""
+    plain: NDArray[Any] = np.ma.getdata(values)
+    if np.ma.is_masked(values):
+        is_number = plain.dtype.kind in "biuf"
+        dtype, missing = (np.float64, np.nan) if is_number else (object, None)
+        plain = values.astype(dtype).filled(missing)
+    return plain
+
+
+def warn_of_order(*given: Any) -> None:
+    """Warn if in-memory values are paired by position with a frame whose row order is arbitrary."""
+    frames = [
+        v.encoding.frame if isinstance(v, EncodedRows) else v for v in given if has_partitions(v)
+    ]
+    if not frames or all(is_dask_collection(v) or v is None or isinstance(v, Real) for v in given):
+        return
+    from dask_dml._data.partitions import has_arbitrary_order
+
+    if any(map(has_arbitrary_order, frames)):
+        warnings.warn(
+            "values in memory are paired by position with a dask frame whose rows were shuffled, "
+            "by a merge for example. Their order can differ in each computation, so rows may get "
+            "the wrong values: pass lazy columns of the same frame, or persist it first",
+            UserWarning,
+            stacklevel=4,
+        )
+
+
+def is_frame(values: Any) -> bool:
+    """Whether values are a pandas DataFrame."""
+    # No DataFrame can exist unless pandas has been imported, so we can skip the slow import.
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(values, pandas.DataFrame)
+
+
+def column_names(X: Any) -> list[str] | None:
+    """Return the column names following scikit-learn's rules, or None if absent or not strings.
+
+    Raises TypeError if only some names are strings, and DataError if a name is duplicated.
+    """
+    columns = getattr(X, "columns", None)
+    if columns is None:
+        return None
+    if not columns.is_unique:
+        twice = columns[columns.duplicated()].unique().tolist()
+        raise DataError(f"columns of X must have unique names, found more than once: {twice}")
+    are_text = {isinstance(name, str) for name in columns}
+    if len(are_text) > 1:
+        raise TypeError(f"names of columns must all be strings, or none: found {columns.tolist()}")
+    return [*map(str, columns)] if are_text == {True} else None
+
+
+def read_local_features(X: Any) -> Any:
+    """Prepare in-memory features for scikit-learn's input validation.
+
+    DataFrames are converted to floats, with NaN for missing values.
+    """
+    if is_frame(X):
+        dtypes = list(X.dtypes)
+        return frame_block(X, float_type(dtypes), is_sparse(dtypes))
+    if isinstance(X, list | tuple):
+        X = np.asarray(X)
+    if isinstance(X, np.ndarray) and X.ndim == 2 and X.dtype.kind in "OSU":
+        import pandas as pd
+
+        # scikit-learn would accept numeric-looking strings, but it rejects mixed objects itself.
+        if pd.api.types.infer_dtype(X.ravel(), skipna=True) != "mixed":
+            return object_block(X)
+    return X
+
+
+def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> None:
+    """Raise DataError if any scores (n, K) are not finite, naming the responsible columns of X."""
+    if np.all(np.isfinite(scores)):
+        return
+    row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
+    values = np.empty((1, 0)) if X is None else X[row : row + 1]
+    values = np.asarray(values.toarray() if hasattr(values, "toarray") else values)
+    non_finite = [
+        repr(name) for name, value in zip(names, values[0], strict=True) if not np.isfinite(value)
+    ]
+    problem = (
+        f"NaN or infinity in {', '.join(non_finite)}"
+        if non_finite
+        else "values too large to predict from"
+    )
+    raise DataError(
+        f"Input X contains {problem}, first at row {row} of its block: fill in or drop such values "
+        "before predict"
+    )
+
+
+def lazy_arrays(**given: Any) -> dict[str, da.Array]:
+    """Convert features and their accompanying columns to dask arrays, without computing anything.
+
+    Pass each value under its argument name, after `unwrap_array`. X holds the features and becomes
+    a numeric matrix; a DataError lists any non-numeric columns. Arguments that are None are
+    omitted. Arrays made from frames have unknown chunk sizes.
+    """
+    warn_of_order(*given.values())
+    arrays: dict[str, da.Array] = {}
+    frames: dict[str, FramePartitions] = {}
+    scalars: dict[str, Real] = {}
+    for name, values in given.items():
+        if isinstance(values, Real):
+            scalars[name] = values
+        elif has_partitions(values):
+            table = values.encoding if isinstance(values, EncodedRows) else values
+            frames[name] = partitions_of(table, name)
+        elif isinstance(values, da.Array):
+            arrays[name] = values
+            if isinstance(values._meta, CodedMatrix):
+                meta = np.empty((0, 0), values.dtype)
+                arrays[name] = values.map_blocks(unwrap_coded_matrix, dtype=values.dtype, meta=meta)
+            is_plain = values.dtype != object if name == "X" else values.dtype.kind in "biuf"
+            if not is_plain:  # An object array may still hold numbers.
+                converter = object_block if name == "X" else partial(plain_values, argument=name)
+                meta = converter(np.empty((0,) * values.ndim, values.dtype))
+                arrays[name] = values.map_blocks(converter, dtype=meta.dtype, meta=meta)
+        elif values is not None:
+            arrays[name] = da.from_array(plain_values(values, name), chunks=-1)
+    if frames:
+        arrays |= arrays_from_partitions(frames)
+    for name, scalar in scalars.items():  # A scalar is broadcast to all rows.
+        column = arrays["y"] if "y" in arrays else arrays["ids"]
+        converter = partial(np.full_like, fill_value=scalar, dtype=np.float64)
+        arrays[name] = column.map_blocks(converter, dtype=np.float64, meta=np.empty(0))
+    return arrays
+
+
+def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
+    """Pair each partition of a dask DataFrame with its slice of the target, as Delayed objects."""
+    if y is None:
+        return [(part, None) for part in delayed_partitions(frame)]
+    arrays = lazy_arrays(X=open_blocks(frame), y=y)
+    arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
+    X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(arrays["X"], arrays["y"]))
+    return [*zip(X, y, strict=True)]
+
+
+def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
+    """Return a target, predictions or weights unchanged, but raise DataError for missing values.
+
+    None is passed through. Dask arrays are checked lazily, when their blocks are computed.
+    """
+    if values is None:
+        return None
+    if isinstance(values, da.Array):
+        check: Any = refuse_missing
+        return values.map_blocks(check, argument, dtype=values.dtype, meta=values._meta)
+    is_float = values.dtype.kind == "f"
+    is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
+    rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])
+    if len(rows):
+        of_block, first = "", f"{rows[0]}"
+        if block_info:  # Dask's map_blocks supplies this argument.
+            of_block = f" of block {block_info[0]['chunk-location'][0]}"
+            start = block_info[0]["array-location"][0][0]
+            first = f"{first} of the block" if np.isnan(start) else f"{start + rows[0]}"
+        raise DataError(
+            f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
+            f"{len(rows):,} of {len(values):,} rows{of_block}, first at row {first}: leave out "
+            "these rows"
+        )
+    return values
+
+
+def compute_known_columns(**given: Any) -> dict[str, NDArray[Any]]:
+    """Like `compute_columns`, but raise DataError if any value is missing."""
+    return {name: refuse_missing(v, name) for name, v in compute_columns(**given).items()}
+
+
+def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
+    """Compute targets, scores or weights, each passed under its argument name.
+
+    Lazy values are computed together. Arguments that are None are omitted.
+    """
+    given = {name: unwrap_array(v, name) for name, v in given.items() if v is not None}
+    warn_of_order(*given.values())
+    lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
+    whole = {name: a if a.ndim == 1 else a.rechunk({1: -1}) for name, a in lazy.items()}
+    chunks = [blocks.ravel().tolist() for blocks in delayed_chunks(*whole.values())]
+    computed = dict(zip(whole, run(chunks, is_local=False) if chunks else (), strict=True))
+    return {
+        name: np.concatenate(computed[name]) if name in computed else plain_values(values, name)
+        for name, values in given.items()
+    }

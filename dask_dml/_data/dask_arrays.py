@@ -1,0 +1,254 @@
+"""Build, align and map dask arrays of rows, whose chunk sizes may be unknown."""
+
+from __future__ import annotations
+
+import math
+import uuid
+import warnings
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
+
+import dask.array as da
+import numpy as np
+from dask.array.dispatch import concatenate_lookup
+from dask.delayed import delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.utils import funcname
+from numpy.typing import NDArray
+from scipy.sparse import hstack, vstack
+
+from dask_dml._data.chunking import BLOCK_BYTES
+from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._matrix.categorical import CodedMatrix
+from dask_dml._matrix.operations import stack_rows
+from dask_dml.errors import DataError
+
+# Store chunks smaller than this are read in groups, because each task costs about a millisecond.
+_PIECE_BYTES = 2_000_000
+
+
+def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
+    """Wrap an on-disk array as a dask array whose chunks align with the store's ``chunks``.
+
+    The columns are split only if one row of store chunks exceeds the target block size.
+    """
+    shape: tuple[int, ...] = values.shape
+    n_rows, *across = chunks or (1, *shape[1:])
+    row_nbytes = values.dtype.itemsize * math.prod(shape[1:])
+    if n_rows * row_nbytes <= BLOCK_BYTES:
+        across = [*shape[1:]]
+    piece_nbytes = n_rows * values.dtype.itemsize * math.prod(across)
+    n_rows *= max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
+    rows, chunks = Sliced(values, values.dtype), (min(n_rows, shape[0]), *across)
+    pieces = da.from_array(rows, chunks=chunks, name=False)
+    # Dask passes a single-chunk array through without slicing, so we convert chunks explicitly.
+    array: da.Array = pieces.map_blocks(
+        np.asarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
+    )
+    return array
+
+
+class Sliced:
+    """A sliceable wrapper whose random token stops Dask from copying or reading data to hash it."""
+
+    def __init__(self, values: Any, dtype: Any) -> None:
+        self.values, self.name = getattr(values, "iloc", values), uuid.uuid4().hex
+        self.shape, self.dtype, self.ndim = values.shape, dtype, len(values.shape)
+
+    def __getitem__(self, rows: Any) -> Any:
+        return self.values[rows]
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+        return np.asarray(self.values[...], dtype)
+
+    def __dask_tokenize__(self) -> str:
+        return self.name
+
+
+def ravel_column(values: da.Array, argument: str) -> da.Array:
+    """Turn a column of shape (n, 1) into shape (n,), with scikit-learn's warning."""
+    if values.ndim == 1:
+        return values
+    if values.ndim != 2 or values.shape[1] != 1:
+        raise DataError(f"{argument} should be a 1d array, got an array of shape {values.shape}")
+    # The import is deferred because workers import this module.
+    from sklearn.exceptions import DataConversionWarning
+
+    warnings.warn(
+        f"A column-vector {argument} was passed when a 1d array was expected. Please change its "
+        "shape to (n_samples,), for example using ravel().",
+        DataConversionWarning,
+        stacklevel=4,
+    )
+    column: da.Array = values[:, 0]
+    return column
+
+
+@concatenate_lookup.register(CodedMatrix)
+def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
+    """Concatenate sparse blocks for Dask. Stacked rows keep the category codes that models need."""
+    blocks = [vars(X).get("block") for X in matrices]
+    if axis == 0 and None not in blocks:
+        return CodedMatrix(stack_rows(blocks))
+    return (hstack if axis else vstack)(matrices, format="csr")
+
+
+class LazyRows(da.Array):
+    """A dask array of per-row results, such as predictions, whose length is computed on demand.
+
+    Dask does not know how many rows a frame has. `len` of a dask frame computes the number, but
+    `len` of a dask array of unknown length fails, and scikit-learn's metrics call it. Operators
+    such as ``y - predictions`` also fail if Dask knows the length of y. Both work with this class,
+    and operators compute nothing if y has the same number of chunks.
+    """
+
+    __slots__ = ()
+
+    def __len__(self) -> int:
+        """Return the number of rows, computing the array if that number is unknown."""
+        if np.isnan(self.shape[0]):
+            self.compute_chunk_sizes()
+        return int(self.shape[0])
+
+    def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
+        return super().__array_ufunc__(numpy_ufunc, method, *_with_lengths(inputs), **kwargs)
+
+
+def _with_lengths(operands: Sequence[Any]) -> list[Any]:
+    """Infer the unknown chunk sizes of `LazyRows` operands from another operand's chunks."""
+    resolved = []
+    for rows in operands:
+        if isinstance(rows, LazyRows) and known_lengths(rows) is None:
+            arrays = (other for other in operands if isinstance(other, da.Array | np.ndarray))
+            others = [other for other in arrays if other.ndim == rows.ndim and other.shape[0] > 1]
+            lengths = (known_lengths(others[0]) or ()) if others else None
+            if lengths and len(lengths) == rows.numblocks[0]:
+                chunks = (lengths, *rows.chunks[1:])
+                rows = da.Array(rows.dask, rows.name, chunks, meta=rows._meta)
+            elif lengths is not None:
+                rows.compute_chunk_sizes()
+        resolved.append(rows)
+    return resolved
+
+
+def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    @wraps(operator)
+    def apply(self: LazyRows, other: Any) -> Any:
+        return operator(*_with_lengths([self, other]))
+
+    return apply
+
+
+# For `y - predictions`, Python tries the subclass first, but only if it overrides the operator.
+for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor"):
+    for _operator in (f"__{_name}__", f"__r{_name}__"):
+        setattr(LazyRows, _operator, _with_inferred_lengths(getattr(da.Array, _operator)))
+for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
+    setattr(LazyRows, f"__{_name}__", _with_inferred_lengths(getattr(da.Array, f"__{_name}__")))
+
+
+def map_rows(
+    function: Callable[[Any], Any], X: Any, dtype: Any, width: int | tuple[int, ...] = 0
+) -> Any:
+    """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
+
+    The function must return an array of type ``dtype`` with shape (n,), or (n, width) if ``width``
+    is given; a tuple adds several axes. A function that holds a large model is sent to each worker
+    once.
+    """
+    if not isinstance(X, da.Array):
+        return function(X)
+    widths = width if isinstance(width, tuple) else (width,) * (width > 0)
+    axes = dict(zip("klm", widths, strict=False))
+    mapped: da.Array = da.blockwise(
+        _apply_to_single_block,
+        "".join(["i", *axes]),
+        sent_once_if_large(function),
+        None,
+        X,
+        "ij",
+        new_axes=axes,
+        concatenate=False,  # Concatenating would densify a block of category codes.
+        token=funcname(function).strip("_"),  # The dashboard shows this name.
+        dtype=dtype,
+        meta=np.empty((0,) * (1 + len(axes)), dtype=dtype),
+    )
+    return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
+
+
+def _apply_to_single_block(function: Callable[[Any], Any], blocks: list[Any]) -> Any:
+    (block,) = blocks
+    return function(block)
+
+
+def known_lengths(rows: Any) -> tuple[int, ...] | None:
+    """Return the number of rows in each chunk of a dask array, or None if unknown."""
+    is_known = isinstance(rows, da.Array) and not np.isnan(rows.shape[0])
+    return rows.chunks[0] if is_known else None
+
+
+def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
+    """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
+
+    Tasks that several arrays share run only once. Dask's usual per-array optimisation would run
+    them once per array, and a non-deterministic source would then return different rows each time.
+    """
+    layers = [name for array in arrays for name in array.dask.layers]
+    shares_none = len(set(layers)) == len(layers)
+    return [array.to_delayed(optimize_graph=shares_none) for array in arrays]
+
+
+def join_chunks(
+    parts: Sequence[Any], converter: Callable[[Any], Any], chunks: Any, meta: Any
+) -> da.Array:
+    """Build a dask array whose chunks, in C order, are ``converter`` applied to Delayed parts.
+
+    With `from_delayed` and `concatenate`, Dask would count the memory of each part several times,
+    and spill parts to disk even though they fit in memory.
+    """
+    name = f"dml-parts-{uuid.uuid4().hex}"
+    indices = np.ndindex(*map(len, chunks))
+    tasks: Any = {
+        (name, *index): (converter, part.key) for index, part in zip(indices, parts, strict=True)
+    }
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=parts)
+    return da.Array(graph, name, chunks, meta=meta)
+
+
+def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
+    """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
+    arrays = {"X": X, **columns}
+    if all(np.isnan(a.shape[0]) and a.numblocks[0] == X.numblocks[0] for a in arrays.values()):
+        return arrays  # They come from the same frame, or were selected by the same mask.
+    X, *known = with_known_chunks(*arrays.values())
+    aligned = {"X": X}
+    for name, column in zip(columns, known, strict=True):
+        if column.shape[0] != X.shape[0]:
+            raise DataError(
+                f"{name} has {column.shape[0]} rows and X has {X.shape[0]}: inconsistent numbers "
+                "of samples; give both the same rows"
+            )
+        whole = dict.fromkeys(range(1, column.ndim), -1)
+        aligned[name] = column.rechunk({0: X.chunks[0]} | whole)
+    return aligned
+
+
+def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
+    """Return the arrays with known chunk sizes, computing all unknown sizes in a single pass.
+
+    The input arrays are not modified.
+    """
+    unknown = [array for array in arrays if np.isnan(array.size)]
+    if not unknown:
+        return list(arrays)
+    shape_of = delayed(np.shape, pure=False)
+    tasks = [list(map(shape_of, chunks.ravel())) for chunks in delayed_chunks(*unknown)]
+    shapes = run(tasks, is_local=False)
+    known = {}
+    for array, chunk_shapes in zip(unknown, shapes, strict=True):
+        grid = np.array(chunk_shapes, dtype=np.int64).reshape(*array.numblocks, array.ndim)
+        sizes = (grid[..., axis].swapaxes(0, axis) for axis in range(array.ndim))
+        chunks = tuple(tuple(size.reshape(len(size), -1)[:, 0].tolist()) for size in sizes)
+        known[array.name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
+    return [known.get(array.name, array) for array in arrays]

@@ -1,0 +1,416 @@
+"""Convert the partitions of dask frames to blocks, and results back to aligned frames.
+
+All columns taken from one dask DataFrame share a single computation of each partition, because some
+sources, such as a random sample or an unordered SQL query, return different rows every time.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import dask.array as da
+import numpy as np
+from dask.base import tokenize
+from dask.delayed import Delayed, delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Alias
+
+from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.dask_arrays import LazyRows, known_lengths
+from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
+from dask_dml._matrix.categorical import CodedMatrix
+from dask_dml._matrix.operations import empty_csr, is_csr
+from dask_dml.errors import DataError
+
+# Estimated bytes per string in a DataFrame, including overhead.
+_TEXT_BYTES = 50
+
+
+def is_dask_frame(values: Any) -> bool:
+    """Whether values are a dask DataFrame or Series."""
+    frames = sys.modules.get("dask.dataframe")
+    return frames is not None and isinstance(values, frames.DataFrame | frames.Series)
+
+
+def freeze_frames(*frames: Any) -> list[Any]:
+    """Freeze the partitioning of dask frames; see `dask_dml._data.partitions`.
+
+    Call this before indexing or counting partitions. Results that users may assign to their own
+    frame must be built on the unfrozen frame instead, so that Dask can see that the two are
+    aligned.
+    """
+    from dask_dml._data.partitions import freeze_partitions
+
+    return freeze_partitions(*frames)
+
+
+def delayed_partitions(frame: Any) -> list[Delayed]:
+    """Freeze a dask frame and return its partitions as Delayed objects."""
+    partitions: list[Delayed] = freeze_frames(frame)[0].to_delayed()
+    return partitions
+
+
+def count_rows(frame: Any) -> tuple[int, ...]:
+    """Compute the number of rows in each partition of a dask frame, after freezing it."""
+    count = delayed(len, pure=False)
+    return tuple(run([count(part) for part in delayed_partitions(frame)], is_local=False))
+
+
+def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
+    """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
+
+    ``lengths`` defaults to the lengths recorded on the input frame. `lazy_arrays` reads them later.
+    """
+    mapped = frame.map_partitions(function, meta=function(frame._meta))
+    mapped._lengths = mapped._name, lengths or _known_partitions(frame)
+    return mapped
+
+
+def _known_partitions(frame: Any) -> tuple[int, ...] | None:
+    name, lengths = vars(frame).get("_lengths", ("", None))
+    return lengths if name == frame._name else None  # In-place changes alter the name.
+
+
+@dataclass(frozen=True, eq=False)
+class FrameEncoding:
+    """A dask DataFrame together with the function that converts its partitions to blocks.
+
+    - ``converter``: that function. If it is large, pass it as a Delayed so that it is sent once
+      rather than with every partition.
+    - ``columns``: the names of the resulting features.
+    - ``row_nbytes``: the size of an encoded row, which can be less than its shape suggests.
+    - ``lengths``: the number of rows in each partition, if known.
+    - ``surrogate``: a summary or surrogate sample on which a later transformer can be fitted
+      without reading the frame again; see `dask_dml._data.columns.surrogate`.
+    - ``dataset``: the dataset that these rows come from, if any.
+    - ``has_codes``: whether the blocks are `CategoricalBlock` objects.
+    - ``meta``: an empty block, if the blocks are not dense matrices.
+    - ``is_of_frame``: False if ``frame`` was built from an array or files that the user passed.
+    """
+
+    frame: Any
+    converter: Callable[[Any], Any] | Delayed
+    columns: Any
+    dtype: Any
+    row_nbytes: float
+    lengths: tuple[int, ...] | None = None
+    surrogate: Any = None
+    dataset: Any = None
+    has_codes: bool = False
+    meta: Any = None
+    is_of_frame: bool = True
+
+    @property
+    def is_raw(self) -> bool:
+        """Whether the partitions are still untransformed."""
+        return self.converter is unchanged
+
+    @property
+    def source(self) -> Any:
+        """An empty DataFrame with the columns and dtypes of the result."""
+        if self.is_raw:
+            return self.frame._meta
+        import pandas as pd
+
+        return pd.DataFrame(np.empty((0, len(self.columns)), self.dtype), columns=self.columns)
+
+    @property
+    def raw_row_nbytes(self) -> int:
+        """Estimated size in bytes of one row of the frame before encoding."""
+        dtypes = self.frame._meta.dtypes
+        return sum(_TEXT_BYTES if dtype.kind in "OUT" else dtype.itemsize for dtype in dtypes)
+
+
+def unchanged(part: Any) -> Any:
+    """Return the argument unchanged; this is the identity converter for partitions."""
+    return part
+
+
+class EncodedRows(LazyRows):
+    """The blocks of a `FrameEncoding`, as a dask array with named columns.
+
+    `lazy_arrays` goes back to the underlying frame, so that a target from the same frame is
+    computed together with these blocks. Persisted blocks are used as they are. Other libraries see
+    category codes as a sparse one-hot encoding.
+    """
+
+    encoding: FrameEncoding
+    encoded_name: str
+    is_persisted: bool = False
+    typed_frame: Any = None  # the same rows as a dask DataFrame, if some columns are integers
+
+    @classmethod
+    def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
+        """Encode a frame lazily."""
+        blocks = arrays_from_partitions({"X": partitions_of(encoding, "X")})["X"]
+        if encoding.has_codes:
+            meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
+            blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
+        rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
+        rows.encoding, rows.encoded_name = encoding, rows.name
+        return rows
+
+    @property
+    def columns(self) -> Any:
+        """Names of the features."""
+        return self.encoding.columns
+
+    @property
+    def dataset(self) -> Any:
+        """The dataset that these rows come from, if any."""
+        return self.encoding.dataset
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None, **options: Any) -> Any:
+        values: Any = self.compute()
+        return np.asarray(values.toarray() if is_csr(values) else values, dtype)
+
+    def with_lengths(self) -> EncodedRows:
+        """Return the rows with known chunk sizes. Counting rows is cheaper than encoding them."""
+        encoding = self.encoding
+        if self.is_persisted or encoding.lengths is not None:
+            return self
+        return self.of_frame(replace(encoding, lengths=count_rows(encoding.frame)))
+
+    def to_frame(self, columns: Any = None) -> Any:
+        """Return the rows as a dask DataFrame that is aligned with the frame they came from.
+
+        Parameters
+        ----------
+        columns : sequence, optional
+            Column names. The default is the feature names, or 0, 1, ... for probabilities.
+        """
+        if self.is_persisted or self.name != self.encoded_name:
+            raise DataError(
+                "to_frame() cannot align rows that were persisted or changed in place: call it "
+                "first, and persist or change the DataFrame"
+            )
+        frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
+        meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
+        if self.typed_frame is None:
+            result = frame.map_partitions(as_frame, self.encoding.converter, columns, meta=meta)
+        else:
+            result = self.typed_frame.copy()
+            result.columns = columns
+        if self.ndim == 2:
+            result._transformed = result._name, self  # `unwrap_array` recovers this array from it.
+        return result
+
+    def __dask_postpersist__(self) -> Any:
+        """Return a function that rebuilds an `EncodedRows` from the persisted blocks."""
+        rebuild, arguments = super().__dask_postpersist__()
+
+        def restore(graph: Any, *others: Any, **options: Any) -> EncodedRows:
+            blocks = rebuild(graph, *others, **options)
+            rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
+            rows.encoding, rows.is_persisted = self.encoding, True
+            rows.encoded_name = rows.name if self.name == self.encoded_name else ""
+            return rows
+
+        return restore, arguments
+
+
+def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
+    """Convert a partition, and wrap the result in a DataFrame with the partition's index."""
+    import pandas as pd
+
+    rows = converter(part)
+    rows = rows.toarray() if hasattr(rows, "toarray") else np.asarray(rows)
+    return pd.DataFrame(rows, part.index, columns)
+
+
+def as_predictions(rows: Any, model: Any = None) -> Any:
+    """Turn 1-D predictions for a dask frame into an aligned Series; return others unchanged.
+
+    If the classes of ``model`` are strings, the Series gets a string dtype: Dask cannot write a
+    column of Python objects to Parquet.
+    """
+    if not (is_of_frame(rows) and rows.ndim == 1):
+        return rows
+    from dask_dml._data.predictions import PredictedSeries
+
+    classes = getattr(model, "classes_", ()) if rows.dtype.kind == "O" else ()
+    is_text = rows.dtype.kind == "U" or (
+        len(classes) > 0 and all(isinstance(c, str) for c in classes)
+    )
+    frame, dtype = rows.encoding.frame, "str" if is_text else rows.dtype
+    meta = _as_series(frame._meta, lambda part: [], dtype)
+    series = frame.map_partitions(
+        _as_series, rows.encoding.converter, dtype, meta=meta, token="predict"
+    )
+    return PredictedSeries(series, rows)
+
+
+def _as_series(part: Any, converter: Callable[[Any], Any], dtype: Any) -> Any:
+    import pandas as pd
+
+    return pd.Series(converter(part), part.index, dtype)
+
+
+def has_partitions(X: Any) -> bool:
+    """Whether X is a dask frame, or is computed lazily from the partitions of one."""
+    return is_dask_frame(X) or (isinstance(X, EncodedRows) and not X.is_persisted)
+
+
+def is_of_frame(X: Any) -> bool:
+    """Whether X is a dask frame that the user passed, or the result of transforming one."""
+    return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
+
+
+def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) -> EncodedRows:
+    """Like `map_rows`, but the result can be converted back to an aligned frame.
+
+    X must satisfy `has_partitions`. ``columns`` names the columns of the result; if it is None, the
+    result has shape (n,).
+    """
+    parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
+    encoding = FrameEncoding(
+        frame=parts.frame,
+        converter=compose_converters(parts.converter, sent_once_if_large(function)),
+        columns=[0] if columns is None else columns,
+        dtype=np.dtype(dtype),
+        row_nbytes=np.dtype(dtype).itemsize * (1 if columns is None else len(columns)),
+        lengths=parts.lengths,
+        dataset=getattr(X, "dataset", None),
+        meta=np.empty(0, dtype) if columns is None else None,
+        is_of_frame=is_of_frame(X),
+    )
+    return EncodedRows.of_frame(encoding)
+
+
+def compose_converters(first: Any, second: Any) -> Any:
+    """Compose two functions, applying ``first`` first. The result is Delayed if either one is."""
+    if isinstance(first, Delayed) or isinstance(second, Delayed):
+        return delayed(partial, pure=True)(_apply_in_turn, first, second)
+    return partial(_apply_in_turn, first, second)
+
+
+def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
+    """Bind ``converter`` as the function's next argument; the result is Delayed if it is."""
+    return (delayed(partial, pure=True) if isinstance(converter, Delayed) else partial)(
+        function, converter
+    )
+
+
+def _apply_in_turn(first: Callable[[Any], Any], second: Callable[[Any], Any], part: Any) -> Any:
+    return second(first(part))
+
+
+class FramePartitions(NamedTuple):
+    """A dask frame, and the function that converts its partitions to arrays like ``meta``."""
+
+    frame: Any
+    converter: Callable[[Any], Any] | Delayed
+    meta: Any
+    lengths: tuple[int, ...] | None = None
+
+
+def partitions_of(frame: Any, name: str) -> FramePartitions:
+    """Choose the converter for a frame's partitions, which are features if ``name`` is "X"."""
+    if isinstance(frame, FrameEncoding):
+        dense = np.empty((0, len(frame.columns)), frame.dtype)
+        meta = dense if frame.meta is None else frame.meta
+        return FramePartitions(frame.frame, frame.converter, meta, frame.lengths)
+    if name != "X":
+        converter = partial(plain_values, argument=name)
+        return FramePartitions(frame, converter, converter(frame._meta))
+    if frame.ndim != 2:
+        raise DataError(
+            f"Expected 2D array, got 1D array instead: X is the column {frame.name!r}; give a "
+            f"frame with that column, frame[[{frame.name!r}]]"
+        )
+    check_numeric(frame)
+    dtypes = list(frame.dtypes)
+    dtype, sparse = float_type(dtypes), is_sparse(dtypes)
+    meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
+    converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
+    return FramePartitions(frame, converter, meta, _known_partitions(frame))
+
+
+def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Array]:
+    """Convert dask DataFrames and Series to arrays that share the computation of their partitions.
+
+    Frames with the same number of partitions are converted together, in one task per partition. A
+    partition that several frames depend on is computed only once.
+    """
+    import dask.dataframe as dd
+
+    from dask_dml._data.partitions import count_partitions, freeze_partitions, share_source
+
+    frames: dict[int, dict[str, FramePartitions]] = {}
+    frozen = freeze_partitions(*(parts.frame for parts in given.values()))
+    is_shared = len(frozen) == 1 or share_source(frozen)
+    for (name, parts), frame in zip(given.items(), frozen, strict=True):
+        group = 0 if is_shared else count_partitions(frame)
+        frames.setdefault(group, {})[name] = parts._replace(frame=frame)
+    tasks: dict[Any, Any] = {}
+    layer = "partitions-" + tokenize(frames)
+    converted = []
+    for alike in frames.values():
+        first, *others = (parts.frame for parts in alike.values())
+        lengths = next((parts.lengths for parts in alike.values() if parts.lengths), None)
+        converters: Any = [parts.converter for parts in alike.values()]
+        if any(isinstance(converter, Delayed) for converter in converters):
+            converters = delayed(converters, pure=True)
+        joined = dd.map_partitions(
+            _apply_converters,
+            first,
+            *others,
+            converters=converters,
+            names=None if lengths is None else [*alike],
+            align_dataframes=False,
+            enforce_metadata=False,
+            meta=first._meta,
+        )
+        if len(frames) == 1:
+            # With several groups, optimising each separately would read the source once per group.
+            joined = joined.optimize()
+        for key, task in dict(joined.__dask_graph__()).items():
+            # `from_delayed` stores aliases under other keys, and fusing would lose them.
+            tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
+        is_known = lengths is not None and len(lengths) == joined.npartitions
+        converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
+    arrays = {}
+    for alike, joined, lengths in converted:
+        for number, (name, parts) in enumerate(alike.items()):
+            key, across = f"{joined._name}-{name}", (0,) * (parts.meta.ndim - 1)
+            own: Any = {
+                (key, i, *across): (itemgetter(number), part)
+                for i, part in enumerate(joined.__dask_keys__())
+            }
+            graph = HighLevelGraph({layer: tasks, key: own}, {layer: set(), key: {layer}})
+            chunks = (lengths, *((width,) for width in parts.meta.shape[1:]))
+            arrays[name] = da.Array(graph, key, chunks, meta=parts.meta)
+    return arrays
+
+
+def _apply_converters(
+    *parts: Any, converters: Sequence[Any], names: Sequence[str] | None
+) -> list[Any]:
+    """Convert one partition of each frame. If ``names`` is given, check that lengths match."""
+    if names is not None and len({len(part) for part in parts}) > 1:
+        lengths = ", ".join(f"{n} has {len(part)}" for n, part in zip(names, parts, strict=True))
+        raise DataError(
+            f"partitions have inconsistent numbers of samples: {lengths}; take both from one "
+            "frame, or partition them alike"
+        )
+    return [converter(part) for converter, part in zip(converters, parts, strict=True)]
+
+
+def open_blocks(X: Any) -> da.Array:
+    """Return lazy input as a dask array with one column chunk; frame partitions stay frames."""
+    lengths = known_lengths(X)
+    if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
+        import dask.dataframe as dd
+
+        X = dd.from_dask_array(X)
+    if is_dask_frame(X):
+        names = X.columns if X.ndim == 2 else [X.name]
+        encoding = FrameEncoding(X, unchanged, names, np.dtype(np.float64), 8 * len(names), lengths)
+        return EncodedRows.of_frame(encoding)
+    whole: da.Array = X if X.numblocks[1] == 1 else X.rechunk({1: -1})
+    return whole

@@ -1,0 +1,441 @@
+"""Base classes that extend scikit-learn's transformers to data of any size.
+
+A transformer inherits first from `LazyTransformer` and then from the scikit-learn class, which
+handles in-memory data. For a Dask DataFrame, a Dask array, files or a dataset, the scikit-learn
+class is fitted on a small surrogate sample (see `_data.columns.surrogate`), and each partition is
+transformed when it is computed.
+
+To add a transformer:
+
+1. Put it next to its kind, in `_scalers.py`, `_encoders.py` or `_nonlinear.py`. Derive it from
+   `NumberTransformer` if it accepts only numbers. `MinMaxScaler` is a short example.
+2. Override `_fit_surrogate` to choose what it learns from: the distinct values, the moments or a
+   random sample of rows. Override `_sources` unless it maps each column to one output column.
+3. Export it in `__init__.pyi`, list it in `docs/api.md`, and test it in `tests/preprocessing`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from typing import Any, Self
+
+import dask
+import dask.array as da
+import numpy as np
+import pandas as pd
+from dask.base import is_dask_collection
+from numpy.typing import NDArray
+from scipy.sparse import issparse
+from sklearn.base import BaseEstimator
+from sklearn.utils.metaestimators import available_if
+from sklearn.utils.validation import check_is_fitted, validate_data
+
+from dask_dml._base.persistence import SavedWhole
+from dask_dml._base.set_output import in_container, like_rows, names_out
+from dask_dml._data.columns.summaries import TableSummary, sum_partitions
+from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
+from dask_dml._data.conversion import column_names, is_frame, unwrap_array
+from dask_dml._data.dask_arrays import known_lengths, map_rows
+from dask_dml._data.dask_frames import (
+    EncodedRows,
+    FrameEncoding,
+    bind_converter,
+    has_partitions,
+    is_dask_frame,
+    map_frame,
+    unchanged,
+)
+from dask_dml._data.dtypes import check_numeric, float_type, type_of
+from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.io.file_schema import CsvOptions
+from dask_dml._data.io.notation import get_decimals
+from dask_dml._data.io.read_frame import are_table_files, open_for_model
+from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._matrix.operations import as_csr, is_csr
+from dask_dml._monitoring.stages import track_call
+from dask_dml._utils.param_validation import accepts_dask_ml_arguments
+from dask_dml.errors import DataError, IncompatibleError
+
+_PLAIN_OUTPUT = {"transform": "default"}
+# A transformed table is kept in full as a surrogate sample only up to this many values.
+_MAX_SURROGATE_VALUES = 2**21
+
+
+def open_table(X: Any) -> Any:
+    """Wrap lazy input in a `FrameEncoding`; in-memory input stays in memory."""
+    if isinstance(X, FrameEncoding):
+        return X
+    rows = open_rows(X, reads_files=True)
+    X, dataset, lengths = rows.X, rows.dataset, None
+    if dataset is not None:
+        if hasattr(dataset, "owners"):
+            raise IncompatibleError(
+                f"the data of {dataset.url} would have to leave the parties that own it: transform "
+                "each party's table before write_dataset or ingest"
+            )
+        X = dataset.X
+    if isinstance(X, EncodedRows) and X.encoding.meta is None:
+        return X.encoding
+    if isinstance(X, da.Array):
+        if X.ndim != 2:
+            raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
+        if not isinstance(X._meta, np.ndarray):
+            raise DataError(
+                f"X is a dask array of {type(X._meta).__name__}, but dense blocks are required: "
+                "scale sparse rows with Incremental(sklearn.preprocessing.MaxAbsScaler()), or "
+                "convert them with X.map_blocks(lambda rows: rows.toarray())"
+            )
+        import dask.dataframe as dd
+
+        lengths = known_lengths(X)
+        with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
+            X = dd.from_dask_array(X, columns=rows.names)
+    if not is_dask_frame(X):
+        return X
+    if X.ndim != 2:
+        raise DataError(
+            f"Expected 2D array, got 1D array instead: X is the column {X.name!r}; give a frame "
+            f"with that column, frame[[{X.name!r}]]"
+        )
+    column_names(X)  # raises on duplicate column names
+    dtype = float_type(X.dtypes)
+    return FrameEncoding(X, unchanged, X.columns, dtype, np.nan, lengths, dataset=dataset)
+
+
+def _list_text_columns(frame: pd.DataFrame) -> list[str]:
+    others = (j for j, dtype in enumerate(frame.dtypes) if dtype.kind in "OU")
+    return [str(frame.columns[j]) for j in others if type_of(frame.iloc[:, j]) == "text"]
+
+
+def plain_text(frame: Any) -> Any:
+    """Convert string columns to object dtype with NaN, since scikit-learn rejects `pandas.NA`."""
+    if not (hasattr(frame, "iloc") and frame.ndim == 2):
+        return frame
+    frame = frame.copy(deep=False)
+    for name, dtype in frame.dtypes.items():
+        if isinstance(dtype, pd.StringDtype | pd.ArrowDtype) and dtype.kind in "OU":
+            frame[name] = frame[name].to_numpy(object, na_value=np.nan)
+    return frame
+
+
+def _apply(
+    step: LazyTransformer, columns: pd.Index[Any], before: Callable[[Any], Any], part: Any
+) -> Any:
+    """Transform one partition with the earlier steps, ``before``, and then with ``step``.
+
+    ``columns`` are the names of the features that ``before`` produces.
+    """
+    rows = before(part)
+    dtype = getattr(rows, "dtype", np.dtype(np.float64))
+    rows = rows.toarray() if is_csr(rows) else rows
+    if isinstance(rows, np.ndarray):
+        rows = pd.DataFrame(rows, part.index, columns)
+    result = step._transform_rows(rows) if len(rows) else step._empty_output(dtype)
+    if isinstance(result, CategoricalBlock):
+        return CategoricalBlock(result.numbers, result.codes, result.sizes)
+    if issparse(result) and getattr(step, "sparse_output", False):
+        return as_csr(result)
+    return np.asarray(result.toarray() if hasattr(result, "toarray") else result)
+
+
+def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> Any:
+    """Apply `inverse_transform` to a block; scikit-learn rejects empty ones, so skip those."""
+    rows = CodedMatrix(rows) if isinstance(rows, CategoricalBlock) else rows
+    return function(rows) if rows.shape[0] else empty
+
+
+class LazyTransformer(SavedWhole, BaseEstimator):
+    """Mixin that extends a scikit-learn transformer to larger-than-memory data."""
+
+    # Whether `fit` needs the value counts of each column, and target statistics per value.
+    _needs_counts = False
+    _needs_target = False
+    # The text columns and decimal separators seen in `fit`, so later CSV files are parsed alike.
+    _text_columns: Sequence[str] = ()
+    _decimals: dict[str, str] | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if cls.__init__ is not object.__init__:  # skip bases without a scikit-learn parent
+            cls.__init__ = accepts_dask_ml_arguments(cls.__init__)  # type: ignore[method-assign]
+
+    def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
+        """Fit the transformer, in a single pass if X is lazy.
+
+        Parameters
+        ----------
+        X : array-like, DataFrame, Dask array or DataFrame, Dataset, or files
+        y : None
+            Ignored by most transformers; accepted for compatibility with pipelines.
+        **options
+            Further arguments for scikit-learn's ``fit``. Only supported for in-memory data.
+
+        Returns
+        -------
+        self
+        """
+        X = self._open_training(X)
+        if isinstance(X, FrameEncoding):
+            self._reject_options(options)
+            self._fit_table(X, y)
+        elif (hasattr(X, "columns") and 0 in X.shape) or (isinstance(X, list) and not X):
+            raise DataError("X has no columns or no rows, and at least 1 of each is needed")
+        else:
+            super().fit(X, y, **options)
+        return self
+
+    def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
+        """Fit to X and transform it; see `fit` and `transform`."""
+        given, X = X, self._open_training(X)
+        if isinstance(X, FrameEncoding):
+            self._reject_options(options)
+            return in_container(self._fit_transform_table(X, y), given, self)
+        config = vars(self).get("_sklearn_output_config")
+        self._sklearn_output_config = _PLAIN_OUTPUT
+        try:
+            result = super().fit_transform(X, y, **options)
+        finally:
+            del self._sklearn_output_config
+            if config is not None:
+                self._sklearn_output_config = config
+        return in_container(result, given, self)
+
+    def transform(self, X: Any, **options: Any) -> Any:
+        """Transform X.
+
+        Parameters
+        ----------
+        X : array-like, DataFrame, Dask array or DataFrame, Dataset, files, or dict
+            A dict is a single sample.
+        **options
+            Further arguments for scikit-learn's ``transform``. Only supported for in-memory data.
+
+        Returns
+        -------
+        array, DataFrame or block of shape (n_samples, n_features_out)
+            The result is lazy if X is. A pandas, polars or Dask DataFrame gives a DataFrame of the
+            same library with the same index, unless the result is stored as category codes.
+        """
+        check_is_fitted(self)
+        given, X = X, open_table(open_for_model(self, X).frame if are_table_files(X) else X)
+        if isinstance(X, FrameEncoding):
+            self._reject_options(options)
+            result = self._transform_table(X)
+        else:
+            result = self._without_output_config()._transform_rows(X, **options)
+        return in_container(result, given, self)
+
+    @available_if(lambda self: hasattr(super(), "inverse_transform"))
+    def inverse_transform(self, X: Any) -> Any:
+        """Undo the transformation, returning the same type of container as X.
+
+        Parameters
+        ----------
+        X : array-like, DataFrame, Dask array or DataFrame
+            Output of `transform`, of shape (n_samples, n_features_out).
+
+        Returns
+        -------
+        array or DataFrame of shape (n_samples, n_features)
+            The result is lazy if X is.
+        """
+        check_is_fitted(self)
+        names = getattr(self, "feature_names_in_", pd.RangeIndex(self.n_features_in_))
+        rows = open_rows(X).X
+        if not is_dask_collection(rows):
+            return like_rows(super().inverse_transform(rows), X, self, names)
+        n_given, n_features = rows.shape[1], len(self.get_feature_names_out())
+        if n_given != n_features:
+            raise DataError(
+                f"X has {n_given} columns, but {type(self).__name__} produces {n_features}: pass "
+                "the output of transform to inverse_transform"
+            )
+        dtype = self._inverse_type(rows)
+        restore = partial(_restore, super().inverse_transform, np.empty((0, len(names)), dtype))
+        if has_partitions(rows):
+            return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
+        return map_rows(restore, rows.rechunk({1: -1}), dtype, len(names))
+
+    def _open_training(self, X: Any) -> Any:
+        """Open the training data, and record its text columns and decimal separators."""
+        X = open_table(X)
+        table = X.source if isinstance(X, FrameEncoding) else X
+        self._text_columns = _list_text_columns(table) if is_frame(table) else []
+        self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
+        return X
+
+    def _csv_options(self) -> CsvOptions:
+        """Return the options that parse CSV files in the same way as the training data."""
+        return CsvOptions(as_text=self._text_columns, known_decimals=self._decimals or {})
+
+    def _inverse_type(self, X: Any) -> Any:
+        """Return the dtype of the result of `inverse_transform` for lazy input."""
+        return float_type(X.dtypes if is_dask_frame(X) else [X.dtype])
+
+    def _without_output_config(self) -> Self:
+        """Return a copy that ignores `set_output` and is not affected by a later refit."""
+        plain = copy(self)
+        plain._sklearn_output_config = _PLAIN_OUTPUT
+        return plain
+
+    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
+        """Fit to a lazy table, and return it with its surrogate sample and partition lengths."""
+        table = self._learn(table, y)
+        self._fit_surrogate(table.surrogate)
+        return table
+
+    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        return self._transform_table(self._fit_table(table, y))
+
+    def _transform_table(self, before: FrameEncoding) -> Any:
+        """Transform each partition when it is computed."""
+        step = self._without_output_config()
+        frame = self._select(before.frame) if before.is_raw else before.frame
+        empty = self._empty_output(before.dtype)
+        row_nbytes = empty.dtype.itemsize * empty.shape[1]
+        if isinstance(empty, CategoricalBlock):
+            row_nbytes = empty.dtype.itemsize * empty.numbers.shape[1] + 4 * empty.codes.shape[1]
+        surrogate = (
+            step._transform_surrogate(before.surrogate)
+            if isinstance(before.surrogate, SurrogateSample)
+            else None
+        )
+        if isinstance(surrogate, SurrogateSample) and np.float32 in (before.dtype, empty.dtype):
+            surrogate = surrogate.rounded()  # it may have been computed in double precision
+        encoding = replace(
+            before,
+            frame=frame,
+            converter=bind_converter(partial(_apply, step, before.columns), before.converter),
+            columns=self._names_out,
+            dtype=empty.dtype,
+            row_nbytes=row_nbytes,
+            surrogate=surrogate,
+            has_codes=isinstance(empty, CategoricalBlock),
+        )
+        return EncodedRows.of_frame(encoding)
+
+    @property
+    def _names_out(self) -> pd.Index[Any]:
+        return names_out(self)
+
+    def _reject_options(self, options: dict[str, Any]) -> None:
+        given = [name for name, value in options.items() if value is not None]
+        if given:
+            raise IncompatibleError(
+                f"{type(self).__name__} supports {given[0]}=... only for in-memory data: omit it "
+                "for Dask collections and datasets"
+            )
+
+    def _learn(self, table: FrameEncoding, y: Any = None) -> FrameEncoding:
+        """Return the table with a surrogate sample for `fit`, making a pass if necessary."""
+        if (summarise := self._summariser(table)) is None:
+            return table
+        with track_call(self) as call:
+            call.begin("learning the columns")
+            summary = sum_partitions(summarise, table.frame, self._get_target(table, y))
+        return self._with_summary(table, summary)
+
+    def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
+        """Return the function that summarises a partition, or None if no pass is needed.
+
+        If possible, the summary also covers what the ``later`` pipeline steps need.
+        `ColumnTransformer` makes one pass for all of its branches, and hands each branch's summary
+        to `_with_summary`.
+        """
+        surrogate = table.surrogate
+        if table.is_raw and surrogate is None:
+            self._check_types(table.source)
+        if isinstance(surrogate, CategoricalBlock):
+            raise IncompatibleError(
+                f"{type(self).__name__} follows a step that outputs category codes, on which it "
+                "cannot be fitted: put it before that step, or into another branch of a "
+                "ColumnTransformer"
+            )
+        if surrogate is not None and self._can_learn_from(surrogate):
+            return None
+        return make_summariser(table, self._any_needs_counts(later))
+
+    def _with_summary(
+        self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
+    ) -> FrameEncoding:
+        """Attach a surrogate sample built from ``summary``, so that `fit` needs no further pass."""
+        surrogate = SurrogateSample.of_summary(summary, table.source, self._any_needs_counts(later))
+        return replace(table, lengths=summary.partitions, surrogate=surrogate)
+
+    def _any_needs_counts(self, later: Sequence[Any]) -> bool:
+        return any(getattr(step, "_needs_counts", False) for step in (self, *later))
+
+    def _can_learn_from(self, X: SurrogateSample) -> bool:
+        if self._needs_target and not X.targets:
+            return False
+        if self._needs_counts:
+            return X.was_counted or bool(X.selected_is_counted.all())
+        return X.has_moments
+
+    def _get_target(self, table: FrameEncoding, y: Any) -> Any:
+        """Return the target if `fit` needs one; a dataset provides its own."""
+        if not self._needs_target:
+            return None
+        return Rows(EncodedRows.of_frame(table), unwrap_array(y, "y")).target_and_weight(self)[0]
+
+    def _check_types(self, source: pd.DataFrame) -> None:
+        """Validate the column dtypes before any data is read."""
+
+    def _select(self, frame: Any) -> Any:
+        """Check that a Dask DataFrame has the columns seen in `fit`, and return it."""
+        validate_data(self, frame._meta, reset=False, skip_check_array=True)
+        return frame
+
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
+        super().fit(X)
+
+    def _transform_surrogate(self, X: SurrogateSample) -> Any:
+        """Return the surrogate sample of the output, or None if that needs a pass over the data."""
+        sources, names = self._sources, self._names_out
+        if sources is None:
+            if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
+                return None
+            rows = self._transform_rows(X.sampled_rows)
+            return SurrogateSample.of_rows(
+                rows.toarray() if hasattr(rows, "toarray") else rows, names
+            )
+        if isinstance(empty := self._empty_output(np.float64), CategoricalBlock):
+            return empty
+        if not (X.selected_is_counted.all() or self._is_affine(X)):
+            return None
+        return X.derive(self._transform_rows(X), sources, names)
+
+    def _is_affine(self, X: SurrogateSample) -> bool:
+        """Whether the transform only shifts and scales the non-missing values of each column."""
+        return False
+
+    def _transform_rows(self, X: Any, **options: Any) -> Any:
+        """Transform in-memory data."""
+        return super().transform(X, **options)
+
+    @property
+    def _sources(self) -> list[int] | None:
+        """For each output column, the index of the input column that it is computed from.
+
+        None if the transform is not a column-by-column mapping of values that a surrogate sample
+        can follow; the moments of the output are then unknown.
+        """
+        return [*range(self.n_features_in_)]
+
+    def _empty_output(self, dtype: Any) -> Any:
+        """Return the output for zero rows of type ``dtype``; scikit-learn rejects empty input."""
+        return np.empty((0, len(self.get_feature_names_out())), dtype)
+
+    def _state(self) -> dict[str, Any]:
+        """Return the parameters and fitted attributes to save."""
+        return dict(vars(self))
+
+
+class NumberTransformer(LazyTransformer):
+    """Base class for transformers that accept only numeric columns."""
+
+    def _check_types(self, source: pd.DataFrame) -> None:
+        check_numeric(source)

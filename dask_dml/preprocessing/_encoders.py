@@ -1,0 +1,205 @@
+"""scikit-learn's categorical encoders, extended to data of any size; see `_base.py`."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import sklearn.preprocessing
+from numpy.typing import NDArray
+
+from dask_dml._data.columns.encoders import NamedBlock
+from dask_dml._data.columns.summaries import MAX_COUNTED_CATEGORIES
+from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dtypes import as_pandas, category_name
+from dask_dml._matrix.categorical import NO_CATEGORY
+from dask_dml.errors import DataError
+from dask_dml.preprocessing._base import LazyTransformer, plain_text
+
+
+class Encoder(LazyTransformer):
+    """Base class for categorical encoders, which learn the distinct values of each column."""
+
+    _needs_counts = True
+
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
+        """Fit, but raise if a column has too many categories and rare ones are not grouped."""
+        names = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
+        is_grouped = self.min_frequency is not None or self.max_categories is not None
+        if names and not (is_grouped and self.handle_unknown != "error"):
+            name = type(self).__name__
+            unknown = "infrequent_if_exist" if name == "OneHotEncoder" else "use_encoded_value"
+            raise DataError(
+                f"column {names[0]!r} has more than {MAX_COUNTED_CATEGORIES:,} distinct values, "
+                f"too many for {name}: drop it if it is an id, or keep only frequent values, with "
+                f"{name}(min_frequency=..., handle_unknown={unknown!r}) or TableVectorizer()"
+            )
+        super()._fit_surrogate(X.counted)
+
+    def _fit(self, X: Any, **options: Any) -> Any:
+        """Learn the categories with scikit-learn, taking frequencies from a surrogate sample."""
+        fit_results = super()._fit(plain_text(as_pandas(X)), **options)
+        if isinstance(X, SurrogateSample) and self._infrequent_enabled:
+            counts = [
+                X.totals(j).reindex(categories, fill_value=0).to_numpy()
+                for j, categories in enumerate(self.categories_)
+            ]
+            missing = fit_results.get("missing_indices", {})
+            self._fit_infrequent_category_mapping(X.n_rows, counts, missing)
+        return fit_results
+
+    def _empty_output(self, dtype: Any) -> Any:
+        return super()._empty_output(self.dtype)
+
+    def _inverse_type(self, X: Any) -> Any:
+        types = {categories.dtype for categories in self.categories_}
+        return np.result_type(*types) if self.handle_unknown == "error" else object
+
+    def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
+        """Return a small table of each column's distinct values, and the indices of X into it.
+
+        scikit-learn then only encodes the small table, and the result is expanded by indexing.
+        """
+        X = as_pandas(X)
+        if not hasattr(X, "iloc"):
+            X = np.column_stack(self._check_X(X, ensure_all_finite="allow-nan")[0])
+        frame = pd.DataFrame(X)
+        at, firsts = np.empty(frame.shape, np.intp), []
+        for j in range(frame.shape[1]):
+            at[:, j] = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)[0]
+            # Codes are assigned in order of appearance, so the running maximum increases exactly at
+            # the first occurrence of each value.
+            firsts.append(np.flatnonzero(np.diff(np.maximum.accumulate(at[:, j]), prepend=-1)))
+        n_distinct = max(map(len, firsts))
+        rows = [first[np.minimum(np.arange(n_distinct), len(first) - 1)] for first in firsts]
+        if isinstance(X, np.ndarray):
+            return X[np.column_stack(rows), np.arange(X.shape[1])], at
+        return self._as_fitted(frame, rows), at
+
+    def _as_fitted(self, frame: pd.DataFrame, rows: Any = None) -> pd.DataFrame:
+        """Cast each column to the type seen in `fit`; ``rows`` may select rows per column."""
+        columns: dict[Any, Any] = {}
+        for j, name in enumerate(frame.columns):
+            values = frame.iloc[:, j]
+            converted = self._plain(values.take(rows[j]) if rows else values, j)
+            columns[name] = pd.Series(
+                converted, dtype=converted.dtype
+            )  # keeps None from becoming NaN
+        return pd.DataFrame(columns)
+
+    def _plain(self, values: pd.Series[Any], j: int) -> Any:
+        """Cast column ``j`` to the type seen in `fit`, since partitions may differ in dtype."""
+        known = self.categories_[j] if j < len(self.categories_) else []
+        if isinstance(values.dtype, np.dtype) and values.dtype.kind in "biuf":
+            converted: Any = values.to_numpy()
+        else:
+            # Missing values may be None or NaN, so use whichever of the two `fit` saw.
+            missing = known[-1] if len(known) and pd.isna(known[-1]) else np.nan
+            converted = np.where(values.isna(), missing, values.to_numpy(object))
+        if len(known) and isinstance(known[0], str):
+            is_known = ~pd.isna(converted)
+            converted = converted.astype(object)
+            converted[is_known] = [category_name(value) for value in converted[is_known]]
+        return converted
+
+
+class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
+    """One-hot encode categorical features.
+
+    Parameters and attributes are the same as in `sklearn.preprocessing.OneHotEncoder`. Dask arrays
+    and DataFrames, files and datasets are fitted in one pass and transformed lazily.
+
+    The result is stored compactly as category codes, which the estimators of this package use
+    directly. NumPy and other estimators see an array, or CSR blocks if the result is lazy. With
+    ``sparse_output=False``, the result is a dense array, or a DataFrame for DataFrame input.
+
+    A column of Dask data may have at most 50,000 distinct values. It may have more if infrequent
+    categories are grouped, using ``min_frequency`` or ``max_categories`` together with
+    ``handle_unknown="infrequent_if_exist"``.
+
+    Examples
+    --------
+    >>> import pandas as pd
+    >>> from dask_dml.preprocessing import OneHotEncoder
+    >>> encoder = OneHotEncoder()
+    >>> block = encoder.fit_transform(pd.DataFrame({"country": ["NL", "DE", "NL"]}))
+    >>> block.codes.ravel().tolist()
+    [1, 0, 1]
+    >>> block.toarray().tolist()
+    [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]]
+    """
+
+    def _transform_rows(self, X: Any, **options: Any) -> Any:
+        if not self.sparse_output:
+            return super()._transform_rows(self._as_fitted(X) if hasattr(X, "iloc") else X)
+        distinct, at = self._distinct_rows(X)
+        one_hot = super()._transform_rows(distinct)
+        offsets = np.cumsum([0, *self._n_features_outs])
+        group = np.searchsorted(offsets, one_hot.indices, side="right") - 1
+        codes = np.full((one_hot.shape[0], len(self.categories_)), NO_CATEGORY, np.int32)
+        codes[np.repeat(np.arange(len(codes)), np.diff(one_hot.indptr)), group] = (
+            one_hot.indices - offsets[group]
+        )
+        return self._block(np.take_along_axis(codes, at, axis=0))
+
+    def _empty_output(self, dtype: Any) -> Any:
+        if not self.sparse_output:
+            return super()._empty_output(dtype)
+        return self._block(np.empty((0, len(self.categories_)), np.int32))
+
+    def _block(self, codes: NDArray[np.int32]) -> NamedBlock:
+        sizes = tuple(map(int, self._n_features_outs))
+        if 0 in sizes:  # a column whose only category is dropped has no features
+            codes = np.ascontiguousarray(codes[:, np.array(sizes) > 0])
+            sizes = tuple(size for size in sizes if size)
+        names = pd.Index(self.get_feature_names_out(), dtype=object)
+        return NamedBlock(np.empty((len(codes), 0), self.dtype), codes, sizes, names)
+
+    @property
+    def _sources(self) -> list[int]:
+        return [j for j, size in enumerate(self._n_features_outs) for _ in range(size)]
+
+
+class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
+    """Encode categorical features as integers from 0 to ``n_categories - 1``.
+
+    Parameters and attributes are the same as in `sklearn.preprocessing.OrdinalEncoder`. Dask arrays
+    and DataFrames, files and datasets are fitted in one pass and transformed lazily. Their columns
+    may have up to 50,000 distinct values, or more if infrequent categories are grouped.
+
+    Unlike in dask-ml, all columns are encoded. If a DataFrame has both numeric and categorical
+    columns, a warning lists the numeric ones.
+
+    Examples
+    --------
+    >>> import dask.dataframe as dd
+    >>> import pandas as pd
+    >>> from dask_dml.preprocessing import OrdinalEncoder
+    >>> orders = dd.from_pandas(pd.DataFrame({"country": ["NL", "DE", "NL"]}), npartitions=2)
+    >>> OrdinalEncoder().fit_transform(orders).compute()["country"].tolist()
+    [1.0, 0.0, 1.0]
+    """
+
+    def _fit(self, X: Any, **options: Any) -> Any:
+        if is_frame(X):  # a surrogate sample has no categorical dtypes, so it never warns
+            self._check_types(X)
+        return super()._fit(X, **options)
+
+    def _check_types(self, source: pd.DataFrame) -> None:
+        numbers = [name for name, dtype in source.dtypes.items() if dtype.kind in "iuf"]
+        if numbers and any(isinstance(dtype, pd.CategoricalDtype) for dtype in source.dtypes):
+            warnings.warn(
+                "OrdinalEncoder encodes all columns, as in scikit-learn, so the numbers in "
+                f"{', '.join(map(repr, numbers))} become codes too. To keep them, use "
+                "make_column_transformer((OrdinalEncoder(), categorical_columns), "
+                "remainder='passthrough'); if they are categories, give them that type.",
+                UserWarning,
+                stacklevel=2,
+            )
+
+    def _transform_rows(self, X: Any, **options: Any) -> Any:
+        distinct, at = self._distinct_rows(X)
+        return np.take_along_axis(np.asarray(super()._transform_rows(distinct)), at, axis=0)
