@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial, reduce
-from operator import add
+from functools import partial
 from typing import Any, Self
 
 import dask
@@ -28,7 +27,8 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, TargetKind, aligned_weight, summarize_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import compute_moments, take_rows
+from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
+from dask_dml._matrix.statistics import Moments, compute_moments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
@@ -41,30 +41,11 @@ _TINY = np.finfo(np.float64).tiny
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnSums(Payload):
-    """Weighted per-feature sums over the samples of one class."""
-
-    weight: float
-    sums: Array  # sum of each feature, shape (p,)
-    scatter: Array  # sum of squared deviations from each feature's mean, shape (p,)
-
-    @property
-    def means(self) -> Array:
-        """The mean of each feature, or 0 if the total weight is zero."""
-        return self.sums / (self.weight or 1.0)
-
-    def __add__(self, other: Self) -> Self:
-        weight = self.weight + other.weight
-        between = self.weight * other.weight / (weight or 1.0) * (self.means - other.means) ** 2
-        return type(self)(weight, self.sums + other.sums, self.scatter + other.scatter + between)
-
-
-@dataclass(frozen=True, slots=True)
 class ClassSums(Payload):
     """The data summary of some rows, and their per-class sums keyed by label."""
 
     summary: DataSummary
-    by_label: dict[Any, ColumnSums]
+    by_label: dict[Any, Any]  # the results of `ClassQuery.summarize_class`
 
     def __add__(self, other: Self) -> Self:
         by_label = dict(self.by_label)
@@ -78,6 +59,8 @@ class ClassQuery(Query[ClassSums]):
     """Query that validates the rows and computes the sums for each class."""
 
     feature_names: tuple[str, ...]
+    # Maps the rows and sample weights of one class to a result that supports ``+``.
+    summarize_class: Callable[[BlockMatrix, Array | None], Any]
     # If True, raise an error when a block has so few rows of a class that their sums would reveal
     # the individual rows.
     is_aggregate: bool
@@ -87,7 +70,7 @@ class ClassQuery(Query[ClassSums]):
     def __call__(self, block: Block) -> ClassSums:
         summary = summarize_block(TargetKind.CLASSES, self.feature_names, *block[:4])
         weight, by_label = aligned_weight(block.sample_weight), {}
-        for label, total in zip(summary.classes.tolist(), summary.class_weight, strict=True):
+        for label in summary.classes.tolist():
             rows = np.flatnonzero(block.y == label)
             class_weights = None if weight is None else weight[rows]
             n_rows = len(rows) if class_weights is None else np.count_nonzero(class_weights)
@@ -97,14 +80,7 @@ class ClassQuery(Query[ClassSums]):
                     f"{block.number}. They must stay with their party, and their sums would reveal "
                     "them: write the store with larger chunks, or merge rare classes"
                 )
-            X: Any = take_rows(block.X, rows)
-            moments = compute_moments(X, class_weights)
-            means = moments.moment1 / (total or 1.0)
-            scatter = np.maximum(moments.moment2 - total * means**2, 0.0)
-            # For dense data, centre first, so that features far from zero keep their precision.
-            if isinstance(X, np.ndarray):
-                scatter = compute_moments(X - means, class_weights).moment2
-            by_label[label] = ColumnSums(float(total), moments.moment1, scatter)
+            by_label[label] = self.summarize_class(take_rows(block.X, rows), class_weights)
         return ClassSums(summary, by_label)
 
 
@@ -147,7 +123,8 @@ class _NaiveBayes(Estimator):
         self._check_arguments()
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows) as opened:
-            query = ClassQuery(opened.source.feature_names, is_aggregate=rows.is_pinned)
+            names = opened.source.feature_names
+            query = ClassQuery(names, self._summarize_class, is_aggregate=rows.is_pinned)
             class_sums = opened.executor.ask(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
@@ -170,7 +147,12 @@ class _NaiveBayes(Estimator):
         self.n_passes_ = 1.0
         return self
 
-    def _learn(self, classes: Sequence[ColumnSums], summary: DataSummary, dtype: Any) -> None:
+    @staticmethod
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Any:
+        """Compute what `_learn` needs to know about the rows of one class in one block."""
+        raise NotImplementedError
+
+    def _learn(self, classes: Sequence[Any], summary: DataSummary, dtype: Any) -> None:
         """Set the remaining fitted attributes from the per-class sums; ``dtype`` is X's dtype."""
         raise NotImplementedError
 
@@ -284,13 +266,17 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     _fitted = ("theta", "var", "class_count", "class_prior")
     _fitted_numbers = ("epsilon", "n_passes")
 
-    def _learn(self, classes: Sequence[ColumnSums], summary: DataSummary, dtype: Any) -> None:
-        overall, weight = reduce(add, classes), self.class_count_
-        self.epsilon_ = self.var_smoothing * float(overall.scatter.max()) / overall.weight
-        self.theta_ = np.stack([each.means for each in classes])
-        scatter = np.stack([each.scatter for each in classes])
-        self.var_ = scatter / np.where(weight > 0.0, weight, 1.0)[:, None] + self.epsilon_
-        self.class_prior_ = weight / overall.weight
+    @staticmethod
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Moments:
+        moments = compute_moments(X, weight)
+        # The extremes are left out, because they are values of individual rows of the class.
+        return Moments(moments.weight, moments.mean, moments.scatter)
+
+    def _learn(self, classes: Sequence[Moments], summary: DataSummary, dtype: Any) -> None:
+        self.epsilon_ = self.var_smoothing * float(summary.feature_moments.variance.max())
+        self.theta_ = np.stack([each.mean for each in classes])
+        self.var_ = np.stack([each.variance for each in classes]) + self.epsilon_
+        self.class_prior_ = self.class_count_ / self.class_count_.sum()
         if self.priors is not None:
             self.class_prior_ = self._check_priors("priors")
         for name in self._fitted:
@@ -342,7 +328,11 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     _fitted = ("feature_count", "feature_log_prob", "class_count", "class_log_prior")
     _fitted_numbers = ("n_passes",)
 
-    def _learn(self, classes: Sequence[ColumnSums], summary: DataSummary, dtype: Any) -> None:
+    @staticmethod
+    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Array:
+        return sum_columns(X, weight).sums
+
+    def _learn(self, classes: Sequence[Array], summary: DataSummary, dtype: Any) -> None:
         if self.class_prior is not None:
             self._check_priors("class_prior")
         if summary.lower.min() < 0.0:
@@ -351,7 +341,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
                 f"Negative values in data passed to MultinomialNB (input X): column {column!r} has "
                 f"{summary.lower.min():g}, but counts must be non-negative; use GaussianNB instead"
             )
-        self.feature_count_ = np.stack([each.sums for each in classes])
+        self.feature_count_ = np.stack(classes)
         with np.errstate(divide="ignore"):
             self._update_feature_log_prob(self._check_alpha())
             self._update_class_log_prior(self.class_prior)

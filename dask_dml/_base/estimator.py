@@ -539,18 +539,9 @@ class WeightedClasses(Estimator):
             )
         factors = self._class_factors(summary)
         if factors is not None:
-            # Rescale the moments with the total weight, so that the feature means and variances
-            # do not change.
             class_weight = summary.class_weight * factors
-            weight = float(class_weight.sum())
-            ratio = weight / summary.weight
-            summary = replace(
-                summary,
-                class_weight=class_weight,
-                weight=weight,
-                moment1=summary.moment1 * ratio,
-                moment2=summary.moment2 * ratio,
-            )
+            summary = replace(summary, class_weight=class_weight)
+            summary = summary.with_weight(float(class_weight.sum()))
         present = classes[summary.class_weight > 0.0].tolist()
         if len(present) < self._min_classes:
             contents = "only one class" if present else "none"

@@ -237,13 +237,13 @@ class CheckpointManager:
         data = {
             "rows": summary.n_rows,
             "sum of the weights": summary.weight,
-            "sums of the columns": _digest(summary.moment1),
-            "sums of squares of the columns": _digest(summary.moment2),
+            "sums of the columns": _digest(summary.weight * summary.mean),
+            "sums of squares of the columns": _digest(summary.feature_moments.scatter),
             "bounds of the columns": _digest(summary.lower, summary.upper),
             "classes": f"{len(summary.classes)}, {_digest(summary.classes.tolist())}",
             "rows and weights of the classes": _digest(summary.class_rows, summary.class_weight),
-            "sum of the target": summary.target_moment1,
-            "sum of squares of the target": summary.target_moment2,
+            "sum of the target": float(summary.weight * summary.target_moments.mean),
+            "sum of squares of the target": float(summary.target_moments.scatter),
         }
         self._compare(data)
         self._identity = {**self._identity, **data}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import add
 from typing import Any, NamedTuple, Self, TypeVar
@@ -18,13 +18,8 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Block, Phase, Query, Step, Summable, TargetResult
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import (
-    BlockMatrix,
-    ColumnMoments,
-    compute_moments,
-    describe_defect,
-    longest_row,
-)
+from dask_dml._matrix.operations import BlockMatrix, describe_defect, longest_row
+from dask_dml._matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -40,8 +35,8 @@ _BATCH_ROWS = 8192
 TEXT_ADVICE = "to predict classes, use a classifier such as LogisticRegression"
 # These fields of `DataSummary` are combined with ``+`` when two summaries are merged.
 _SUMMED = (
-    "n_rows", "weight", "moment1", "moment2", "target_moment1", "target_moment2", "class_runs",
-    "squared_means", "row_chunks",
+    "n_rows", "feature_moments", "target_moments", "class_runs", "scatter_within_blocks",
+    "row_chunks",
 )  # fmt: skip
 
 
@@ -176,10 +171,7 @@ class DataSummary:
     """
 
     n_rows: int
-    weight: float  # sum of the sample weights
-    # Weighted sum and weighted sum of squares of each feature, shape (p,).
-    moment1: Array
-    moment2: Array
+    feature_moments: Moments  # the total sample weight, and means and scatters of shape (p,)
     # Minimum and maximum of each feature, shape (p,); inf and -inf if there are no samples.
     lower: Array
     upper: Array
@@ -187,18 +179,14 @@ class DataSummary:
     # Number of samples and total sample weight of each class, shape (c,).
     class_rows: Array
     class_weight: Array
-    # Weighted sum and weighted sum of squares of the target; 0 for classification.
-    target_moment1: float
-    target_moment2: float
+    target_moments: Moments = field(default_factory=Moments)  # empty for classification
     # The smallest target as (value, block, row in the block); the value is inf for classification.
     lowest_target: tuple[float, int, int] = (math.inf, -1, -1)
     # Class counts of each non-empty block, in block order; empty for regression.
     class_runs: tuple[BlockClasses, ...] = ()
-    # If y has shape (n, T), the weighted sum and sum of squares of each column; empty if y is 1-D.
-    targets: tuple[Array, ...] = ()
+    targets: tuple[Moments, ...] = ()  # the moments of each column of y; empty if y is 1-D
     target: int = 0  # the column of y that the other attributes describe
-    # Sum of ``target_moment1**2 / weight`` over the blocks, used for the between-block variance.
-    squared_means: float = 0.0
+    scatter_within_blocks: float = 0.0  # the sum of the target's scatters in the single blocks
     longest_row: int = 0  # maximum stored entries (numbers and codes) per row; 0 for dense data
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
 
@@ -234,9 +222,8 @@ class DataSummary:
         overall frequency. Small blocks are down-weighted, because they differ by chance.
         """
         if not len(self.classes):
-            mean_square = self.target_moment1**2 / self.weight
-            variance = self.target_moment2 - mean_square
-            return (self.squared_means - mean_square) / variance if variance > 0.0 else 0.0
+            scatter = float(self.target_moments.scatter)
+            return 1.0 - self.scatter_within_blocks / scatter if scatter > 0.0 else 0.0
         largest, mean_rows = 0.0, self.n_rows / max(len(self.class_runs), 1)
         for block in self.class_runs:
             rows = np.zeros(len(self.classes))
@@ -260,8 +247,7 @@ class DataSummary:
                 f"y is {lowest:g} in block {block}, row {row} of the block, and must be "
                 f"{'positive' if is_strict else 'at least 0'}"
             )
-        if self.target_moment1 <= 0.0:
-            mean = self.target_moment1 / self.weight
+        if (mean := self.target_moments.mean) <= 0.0:
             raise DataError(
                 f"the weighted mean of y is {mean:g}, and {name} needs a positive "
                 "one: there is nothing to fit"
@@ -270,42 +256,52 @@ class DataSummary:
     def split_targets(self) -> list[Self]:
         """Return one summary per column of y, or just this summary if y is 1-D."""
         return [
-            replace(self, target_moment1=moment1, target_moment2=moment2, target=number)
-            for number, (moment1, moment2) in enumerate(map(np.ndarray.tolist, self.targets))
+            replace(self, target_moments=moments, target=number)
+            for number, moments in enumerate(self.targets)
         ] or [self]
 
-    def with_columns(self, blocks: Sequence[ColumnMoments]) -> Self:
+    def with_columns(self, blocks: Sequence[ColumnStatistics]) -> Self:
         """Return a copy with the feature statistics of the column blocks, given in column order."""
-        names = ("moment1", "moment2", "lower", "upper")
-        moments: dict[str, Any] = {
-            name: np.concatenate([getattr(each, name) for each in blocks]) for name in names
-        }
-        return replace(self, **moments)
+        mean, scatter, lower, upper = (
+            np.concatenate([getattr(each, name) for each in blocks])
+            for name in ("mean", "scatter", "minimum", "maximum")
+        )
+        moments = Moments(self.weight, mean, scatter)
+        return replace(self, feature_moments=moments, lower=lower, upper=upper)
+
+    def with_weight(self, weight: float) -> Self:
+        """Return a copy with another total sample weight, but the same means and variances."""
+        return replace(
+            self,
+            feature_moments=self.feature_moments.with_weight(weight),
+            target_moments=self.target_moments.with_weight(weight),
+        )
 
     @property
     def nbytes(self) -> int:
-        return self.moment1.nbytes * 4 + self.classes.nbytes * 3
+        return self.lower.nbytes * 4 + self.classes.nbytes * 3
+
+    @property
+    def weight(self) -> float:
+        """Sum of the sample weights."""
+        return float(self.feature_moments.weight)
 
     @property
     def mean(self) -> Array:
         """Weighted mean of each feature, shape (p,)."""
-        return self.moment1 / self.weight if self.weight > 0 else self.moment1
+        return np.asarray(self.feature_moments.mean)
 
     @property
     def variance(self) -> Array:
         """Weighted variance of each feature, shape (p,); 0 for constant features.
 
-        If a feature's mean is so large relative to its spread that the variance is lost to
-        cancellation, the variance of a uniform distribution over its range is returned instead.
+        A feature that varies only in samples of zero weight gets the variance of a uniform
+        distribution over its range, so that solvers still have a scale for it.
         """
         if self.weight <= 0:
-            return np.zeros_like(self.moment2)
-        square = self.moment2 / self.weight
-        variance = square - self.mean**2
-        spread = self.upper - self.lower
-        # A variance this small is only rounding error from the subtraction, whereas the range is
-        # still accurate.
-        return np.where((spread > 0.0) & (variance > 1e-12 * square), variance, spread**2 / 12.0)
+            return np.zeros_like(self.mean)
+        variance = self.feature_moments.variance
+        return np.where(variance > 0.0, variance, (self.upper - self.lower) ** 2 / 12.0)
 
 
 # -- the query ------------------------------------------------------------------------------------
@@ -376,7 +372,9 @@ class DataSummaryPhases:
         first, stop = self.edges[column_block : column_block + 2]
         return FeatureSummaryPhase(self.feature_names[first:stop], first)
 
-    def merge(self, target_sums: DataSummary, column_sums: Sequence[ColumnMoments]) -> DataSummary:
+    def merge(
+        self, target_sums: DataSummary, column_sums: Sequence[ColumnStatistics]
+    ) -> DataSummary:
         return target_sums.with_columns(column_sums)
 
 
@@ -390,7 +388,7 @@ class FeatureSummaryPhase(Phase):
     feature_names: tuple[str, ...]
     first: int
 
-    def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnMoments:
+    def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnStatistics:
         values: Any = X
         if not isinstance(X, np.ndarray):
             if defect := describe_defect(X):
@@ -401,15 +399,13 @@ class FeatureSummaryPhase(Phase):
                 )
             values = X.numbers if isinstance(X, CategoricalBlock) else X.data
         moments = compute_moments(X, weight)
-        # Checking the sums of squares is enough: they are not finite if a value is NaN or
-        # infinite, or if the plain sum overflows.
-        is_bad = ~np.isfinite(moments.moment2)
+        is_bad = ~np.isfinite(moments.scatter)
         if not is_bad.any():
             return moments
         if not np.all(np.isfinite(values)):
             raise DataError(self._locate_not_finite(X, block))
         column = int(is_bad.argmax())
-        largest = max(abs(moments.lower[column]), abs(moments.upper[column]))
+        largest = max(abs(moments.minimum[column]), abs(moments.maximum[column]))
         raise DataError(
             f"X is too large to be squared in column {self.first + column} "
             f"({self.feature_names[column]!r}) of block {block}: its largest absolute value is "
@@ -464,8 +460,8 @@ class TargetSummaryPhase(Phase):
                     "weights must be finite and not negative"
                 )
         none = np.empty(0)
-        no_sums = (none, none, none, none, none, none, none, 0.0, 0.0)
-        summary = DataSummary(n_rows, total_weight, *no_sums, row_chunks=(n_rows,))
+        moments = Moments(total_weight, none, none)
+        summary = DataSummary(n_rows, moments, none, none, none, none, none, row_chunks=(n_rows,))
         if self.kind is TargetKind.CLASSES:
             summary = _add_classes(summary, y, weight, block)
         else:
@@ -477,21 +473,19 @@ def _add_numbers(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
     columns = y.T if y.ndim == 2 else [y]
-    targets = tuple(_sum_target(column, weight, block) for column in columns)
-    moment1, moment2 = targets[0].tolist()
+    targets = tuple(_summarize_target(column, weight, block) for column in columns)
     row = int(np.argmin(columns[0])) if summary.n_rows else -1
     return replace(
         summary,
-        target_moment1=moment1,
-        target_moment2=moment2,
+        target_moments=targets[0],
         lowest_target=(float(columns[0][row]) if summary.n_rows else math.inf, block, row),
         targets=targets if y.ndim == 2 else (),
-        squared_means=moment1 * (moment1 / summary.weight) if summary.weight > 0.0 else 0.0,
+        scatter_within_blocks=targets[0].scatter,
     )
 
 
-def _sum_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Array:
-    """Return the weighted sum and the weighted sum of squares of a target."""
+def _summarize_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Moments:
+    """Validate one column of y, and return its moments as scalars."""
     try:
         moments = compute_moments(y[:, None], weight)
     except (TypeError, ValueError) as error:
@@ -500,14 +494,14 @@ def _sum_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Arr
             + TEXT_ADVICE
         ) from error
     # Even if all values are finite, their squares can overflow.
-    if not np.isfinite(moments.moment2[0]):
+    if not np.isfinite(moments.scatter[0]):
         values = np.require(y, np.float64)
         _check_finite(values, block)
         raise DataError(
             f"The target y is too large to be squared in block {block}: its largest absolute value "
             f"is {np.abs(values).max():.3g}; rescale the target"
         )
-    return np.append(moments.moment1, moments.moment2)
+    return Moments(moments.weight, moments.mean.item(), moments.scatter.item())
 
 
 def _check_finite(y: NDArray[np.generic], block: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 import numpy as np
 import scipy.sparse
@@ -95,6 +95,11 @@ def as_csr(values: Any, dtype: Any = None) -> Csr:
     return rows
 
 
+def as_dense(values: Any) -> Any:
+    """Convert a sparse or categorical block to an array, and return any other input unchanged."""
+    return values.toarray() if hasattr(values, "toarray") else values
+
+
 def csr_rows(X: Csr, start: int, stop: int) -> Csr:
     """Return the rows from `start` to `stop` as a view that shares its values with X."""
     first, last = X.indptr[start], X.indptr[stop]
@@ -161,43 +166,30 @@ def column_edges(widths: Sequence[int]) -> tuple[int, ...]:
 # -- sums and scores ------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class ColumnMoments:
+class ColumnSums(NamedTuple):
     """Each column's weighted sum, weighted sum of squares, minimum and maximum; shape (p,)."""
 
-    moment1: Array
-    moment2: Array
-    lower: Array
-    upper: Array
-
-    def __add__(self, other: Self) -> Self:
-        return type(self)(
-            self.moment1 + other.moment1,
-            self.moment2 + other.moment2,
-            np.minimum(self.lower, other.lower),
-            np.maximum(self.upper, other.upper),
-        )
-
-    @property
-    def nbytes(self) -> int:
-        return 4 * self.moment1.nbytes
+    sums: Array
+    squares: Array
+    minimum: Array
+    maximum: Array
 
 
-def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnMoments:
-    """Compute the moments of each column, including the implicit zeros of sparse blocks."""
+def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
+    """Sum each column in a single pass. The extremes include the implicit zeros of sparse rows."""
     if isinstance(X, np.ndarray):
         from dask_dml._matrix.kernels.moments import column_moments
 
-        return ColumnMoments(*column_moments(X, weight))
+        return ColumnSums(*column_moments(X, weight))
     n_rows, n_columns = X.shape
-    moments, count = np.zeros((4, n_columns)), np.zeros(n_columns, np.int64)
-    moments[2], moments[3] = np.inf, -np.inf
+    sums, count = np.zeros((4, n_columns)), np.zeros(n_columns, np.int64)
+    sums[2], sums[3] = np.inf, -np.inf
     for row_slice, part in iterate_parts(implicit_rows(X), SUBBLOCK_ROWS):
-        part.add_moments(np.empty(0) if weight is None else weight[row_slice], moments, count)
+        part.add_moments(np.empty(0) if weight is None else weight[row_slice], sums, count)
     has_zeros = count < n_rows
-    np.minimum(moments[2], 0.0, out=moments[2], where=has_zeros)
-    np.maximum(moments[3], 0.0, out=moments[3], where=has_zeros)
-    return ColumnMoments(*moments)
+    np.minimum(sums[2], 0.0, out=sums[2], where=has_zeros)
+    np.maximum(sums[3], 0.0, out=sums[3], where=has_zeros)
+    return ColumnSums(*sums)
 
 
 class ImplicitRows(Protocol):
@@ -253,7 +245,7 @@ class ImplicitRows(Protocol):
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
         """Accumulate the stored values into `moments`, and their number per column into `count`.
 
-        `moments` has shape (4, p), with one row per field of `ColumnMoments`. `weight` has shape
+        `moments` has shape (4, p), with one row per field of `ColumnSums`. `weight` has shape
         (n,), or (0,) if the rows are unweighted.
         """
 

@@ -1,9 +1,12 @@
-"""Column statistics: mergeable counts, means, variances and extremes, as well as quantiles.
+"""Mergeable means and variances, and the column statistics and quantiles built on them.
 
-They are used by profiles, `ingest`, `TableVectorizer` and the other transformers. Sums of squares
-are taken about the mean and merged with the formulas of Chan, Golub & LeVeque (1983), so columns
-with a large offset lose no precision. The data summary of a fit is the exception: it uses
-`ColumnMoments`, which supports sample weights and has compiled kernels.
+`Moments` is the package's only accumulator of means and variances. It keeps sums of squares about
+the mean and merges them with the formulas of Chan, Golub & LeVeque (1983), so columns with a large
+offset lose no precision.
+
+Two functions summarize a block. `compute_moments` serves fits: it takes sample weights, expects
+finite values and runs compiled kernels. `column_statistics` serves profiles and transformers: it
+counts and skips missing values, and needs no compilation.
 """
 
 from __future__ import annotations
@@ -18,7 +21,15 @@ import scipy.sparse
 from numpy.typing import NDArray
 
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
-from dask_dml._matrix.operations import Csr, is_csr
+from dask_dml._matrix.operations import (
+    BlockMatrix,
+    Csr,
+    as_dense,
+    is_csr,
+    scratch_rows,
+    sum_columns,
+    take_columns,
+)
 from dask_dml._utils.typing import Array
 
 Counts = NDArray[np.int64]
@@ -27,31 +38,106 @@ Counts = NDArray[np.int64]
 # A tile has at least `_TILE_ROWS` rows, however wide the block is.
 _TILE_VALUES = 2**16
 _TILE_ROWS = 16
+# A scatter below this fraction of the sum of squares that it was derived from has lost three digits
+# to cancellation, so it is computed again from centred values.
+_CANCELLATION = 1e-3
+# A scatter below this fraction of the sum of squares is only rounding error.
+_ROUNDING = 1e-12
 
 
-@dataclass(frozen=True, slots=True)
-class ColumnStatistics:
-    """Statistics of p columns, as arrays of shape (p,), or of a single column, as scalars.
+@dataclass(frozen=True)
+class Moments:
+    """The total weight, mean and scatter of some values, as scalars or with one entry per column.
 
-    ``+`` merges the statistics of two sets of rows. The default values describe zero rows.
+    ``+`` merges the moments of two sets of values. The defaults describe the empty set.
+
+    Examples
+    --------
+    >>> total = Moments(weight=1, mean=2.0) + Moments(weight=3, mean=6.0)
+    >>> total.weight, float(total.mean), float(total.variance)
+    (4, 5.0, 3.0)
     """
 
-    # Counts of NaN, infinite and finite values.
-    missing: Any = 0
-    infinite: Any = 0
-    n_finite: Any = 0
-    # Mean of the finite values; 0 if there are none.
-    mean: Any = 0.0
-    # Sum of the squared differences between the finite values and their mean.
-    scatter: Any = 0.0
-    # Extremes of the finite values; inf and -inf if there are none.
+    weight: Any = 0  # the number of values, if they are unweighted
+    mean: Any = 0.0  # 0 if the weight is 0
+    scatter: Any = 0.0  # the weighted sum of squared deviations from the mean
+
+    def __add__(self, other: Self) -> Self:
+        weight = self.weight + other.weight
+        mine, theirs = _divide(self.weight, weight), _divide(other.weight, weight)
+        with np.errstate(over="ignore", invalid="ignore"):
+            delta = other.mean - self.mean
+            # Starting from the heavier part keeps its digits when the other mean is much larger.
+            mean = np.where(mine >= theirs, self.mean + theirs * delta, other.mean - mine * delta)
+            scatter = self.scatter + other.scatter + self._square(delta, self.weight * theirs)
+        return replace(self, weight=weight, mean=mean[()], scatter=scatter)
+
+    @staticmethod
+    def _square(deviation: Any, weight: Any) -> Any:
+        # The weight comes first, so that a weight of 0 gives 0 even if the square would overflow.
+        return weight * deviation * deviation
+
+    @property
+    def variance(self) -> Any:
+        """The weighted population variance, or 0 if the weight is 0."""
+        return _divide(self.scatter, self.weight)
+
+    @property
+    def nbytes(self) -> int:
+        return sum(getattr(getattr(self, field.name), "nbytes", 0) for field in fields(self))
+
+    def sum_of_squares(self, center: Any = 0.0) -> Any:
+        """Return the weighted sum of squared deviations from ``center``."""
+        return self.scatter + self._square(self.mean - center, self.weight)
+
+    def with_weight(self, weight: float) -> Self:
+        """Change the total weight, keeping the mean and the variance. An empty set stays empty."""
+        if not self.weight:
+            return self
+        return replace(self, weight=weight, scatter=self.scatter * (weight / self.weight))
+
+    def pool(self, groups: NDArray[np.integer[Any]], n_groups: int) -> Moments:
+        """Merge the entries that have the same number in ``groups``, giving one entry per group."""
+        weight = np.bincount(groups, self.weight, n_groups)
+        with np.errstate(invalid="ignore"):
+            mean = _divide(np.bincount(groups, self.weight * self.mean, n_groups), weight)
+            scatter = np.bincount(groups, self.sum_of_squares(mean[groups]), n_groups)
+        return Moments(weight, mean, scatter)
+
+
+def _divide(total: Any, weight: Any) -> Any:
+    """Divide a weighted sum by its weight. If the weight is 0, so are the sum and the result."""
+    return total / np.where(weight > 0, weight, 1)
+
+
+@dataclass(frozen=True)
+class ColumnStatistics(Moments):
+    """The moments and extremes of each column's finite values, and counts of its other values."""
+
+    # The extremes are inf and -inf if there are no values. They include values of zero weight.
     minimum: Any = math.inf
     maximum: Any = -math.inf
+    missing: Any = 0
+    infinite: Any = 0
+
+    def __add__(self, other: Self) -> Self:
+        return replace(
+            super().__add__(other),
+            minimum=np.minimum(self.minimum, other.minimum),
+            maximum=np.maximum(self.maximum, other.maximum),
+            missing=self.missing + other.missing,
+            infinite=self.infinite + other.infinite,
+        )
 
     @classmethod
     def concatenate(cls, parts: Sequence[Self]) -> Self:
         """Concatenate the statistics of different sets of columns."""
         return cls(*(np.concatenate([getattr(p, f.name) for p in parts]) for f in fields(cls)))
+
+    @property
+    def n_finite(self) -> Any:
+        """Number of finite values in each column, provided that the rows are unweighted."""
+        return self.weight
 
     @property
     def count(self) -> Counts:
@@ -65,7 +151,7 @@ class ColumnStatistics:
         return indicator_statistics(self.missing, self.count + self.missing)
 
     @property
-    def variance(self) -> Array:
+    def sample_variance(self) -> Array:
         """Sample variance of the finite values; nan if there are fewer than two."""
         return np.where(self.n_finite > 1, self.scatter / np.maximum(self.n_finite - 1, 1), np.nan)
 
@@ -76,7 +162,7 @@ class ColumnStatistics:
         If the sum of squares overflows or underflows, half the range is returned instead.
         """
         if self.n_finite and 0.0 < self.scatter < math.inf:
-            return math.sqrt(self.scatter / self.n_finite)
+            return math.sqrt(self.variance)
         return float(0.5 * self.maximum - 0.5 * self.minimum) if self.n_finite else 0.0
 
     def take(self, columns: NDArray[np.intp]) -> Self:
@@ -89,23 +175,46 @@ class ColumnStatistics:
         pairs = ((getattr(empty, f.name), getattr(self, f.name)) for f in fields(self))
         return type(self)(*(np.where(columns, *pair) for pair in pairs))
 
-    def __add__(self, other: Self) -> Self:
-        n_finite = self.n_finite + other.n_finite
-        fraction = other.n_finite / np.maximum(n_finite, 1)
-        weight = self.n_finite * fraction
-        with np.errstate(over="ignore", invalid="ignore"):
-            delta = other.mean - self.mean
-            mean = self.mean + delta * fraction
-            between = np.where(weight > 0.0, delta * delta * weight, 0.0)
-        return type(self)(
-            self.missing + other.missing,
-            self.infinite + other.infinite,
-            n_finite,
-            mean,
-            self.scatter + other.scatter + between,
-            np.minimum(self.minimum, other.minimum),
-            np.maximum(self.maximum, other.maximum),
-        )
+
+# -- weighted blocks of finite values -------------------------------------------------------------
+
+
+def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
+    """Compute the weighted moments and the extremes of a block's columns, which share one weight.
+
+    A column's scatter is not finite if it contains NaN or infinity, or if its squares overflow.
+    """
+    total = float(X.shape[0] if weight is None else weight.sum())
+    sums, squares, minimum, maximum = sum_columns(X, weight)
+    with np.errstate(over="ignore", invalid="ignore"):
+        mean = _divide(sums, total)
+        scatter = squares - sums * mean
+    is_valid = np.isfinite(squares) & (total > 0.0)
+    is_constant = is_valid & (minimum == maximum)
+    mean[is_constant], scatter[is_constant] = minimum[is_constant], 0.0
+    far = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
+    if len(far):
+        sums, squares = _sum_deviations(X, weight, far, mean[far])
+        mean[far] += sums / total
+        corrected = squares - sums * (sums / total)
+        scatter[far] = np.where(corrected > _ROUNDING * squares, corrected, 0.0)
+    # The extremes are copied because they are views that would keep the raw sums in memory.
+    return ColumnStatistics(total, mean, scatter, minimum.copy(), maximum.copy())
+
+
+def _sum_deviations(
+    X: BlockMatrix, weight: Array | None, columns: NDArray[np.intp], center: Array
+) -> Array:
+    """Return the weighted sums of some columns' deviations from ``center`` and of their squares."""
+    sums, n_tile = np.zeros((2, len(columns))), scratch_rows(len(columns))
+    for start in range(0, X.shape[0], n_tile):
+        rows = slice(start, start + n_tile)
+        tile = np.asarray(as_dense(take_columns(X[rows], columns)), np.float64)
+        sums += sum_columns(tile - center, None if weight is None else weight[rows])[:2]
+    return sums
+
+
+# -- unweighted blocks with missing values --------------------------------------------------------
 
 
 def indicator_statistics(ones: Counts, n_rows: Counts) -> ColumnStatistics:
@@ -115,10 +224,8 @@ def indicator_statistics(ones: Counts, n_rows: Counts) -> ColumnStatistics:
 
 def _constants(value: float, n_rows: Counts) -> ColumnStatistics:
     """Return the statistics of columns with the same value in all rows."""
-    zeros, constant = np.zeros_like(n_rows), np.full(len(n_rows), value)
-    statistics = ColumnStatistics(
-        zeros, zeros, n_rows, constant, np.zeros(len(n_rows)), value, value
-    )
+    constant = np.full(len(n_rows), value)
+    statistics = ColumnStatistics(n_rows, constant, np.zeros(len(n_rows)), value, value)
     return statistics.without(n_rows == 0)
 
 
@@ -165,7 +272,7 @@ def value_statistics(values: Array) -> ColumnStatistics:
         mean = np.where(minimum == maximum, minimum, mean)
         scatter = np.square(values - mean[..., None]).sum(axis=-1, where=mask)
     infinite = values.shape[-1] - n_finite - missing
-    statistics = missing, infinite, n_finite, mean, scatter, minimum, maximum
+    statistics = n_finite, mean, scatter, minimum, maximum, missing, infinite
     return ColumnStatistics(
         *(statistics if values.ndim > 1 else (each.item() for each in statistics))
     )
@@ -191,7 +298,7 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
         scatter = np.maximum(squares - n_finite * correction**2, 0.0)
     infinite = n_stored - n_finite - missing
     stored = ColumnStatistics(
-        missing, infinite, n_finite, mean + correction, scatter, minimum, maximum
+        n_finite, mean + correction, scatter, minimum, maximum, missing, infinite
     )
     return stored + _constants(0.0, X.shape[0] - n_stored)
 

@@ -36,7 +36,7 @@ from dask_dml._matrix.operations import (
     score_blocks,
     split_center,
 )
-from dask_dml._matrix.statistics import ColumnStatistics
+from dask_dml._matrix.statistics import Moments
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -63,7 +63,7 @@ _NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are r
 class Decomposed(NamedTuple):
     """The principal directions of a dataset, with its column statistics."""
 
-    columns: ColumnStatistics  # only n_finite, mean and scatter are set
+    columns: Moments  # the weight is the number of rows
     vectors: Array  # shape (l, p)
     squares: Array  # squared singular value of each direction, shape (l,)
 
@@ -133,7 +133,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         rows = open_rows(X)
         decomposed = self._decompose(rows)
         self._learn(decomposed)
-        self._check_rank(int(decomposed.columns.n_finite))
+        self._check_rank(int(decomposed.columns.weight))
         if self._keeps_float32 and rows.dtype == np.float32:
             for name in self._fitted:
                 setattr(self, f"{name}_", getattr(self, f"{name}_").astype(np.float32))
@@ -255,7 +255,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             solver = Eigensolver(mean[kept], total, scale, offset[kept], *limits, seed, used)
             state, self.n_passes_ = opened.train(solver, opened.describe(name), summarized)
         self.n_iter_ = state.n_iter
-        columns = ColumnStatistics(n_finite=n_rows, mean=mean, scatter=scatters)
+        columns = Moments(n_rows, mean, scatters)
         vectors = np.zeros((len(state.vectors), n_columns))
         vectors[:, kept] = state.vectors
         return Decomposed(columns, vectors, state.squares)
@@ -364,7 +364,7 @@ class PCA(_Decomposition):
         columns, squares, n_rows = (
             decomposed.columns,
             decomposed.squares,
-            int(decomposed.columns.n_finite),
+            int(decomposed.columns.weight),
         )
         wanted = self.n_components if n_known is None else n_known
         if wanted == "mle":
@@ -510,11 +510,11 @@ class IncrementalPCA(PCA):
                 f"IncrementalPCA(n_components={self.n_components}) has {n_known} components from "
                 "earlier batches: keep n_components unchanged, or call fit"
             )
-        before = ColumnStatistics(n_finite=n_rows, mean=self.mean_, scatter=n_rows * self.var_)
+        before = Moments(n_rows, self.mean_, n_rows * self.var_)
         decomposed = self._decompose(self._open_rows(X), n_known)
         together = before + decomposed.columns
         # The difference between the two means enters the SVD as one extra, weighted row.
-        weight = n_rows * decomposed.columns.n_finite / together.n_finite
+        weight = n_rows * decomposed.columns.weight / together.weight
         parts = (
             self.singular_values_[:, None] * self.components_,
             np.sqrt(decomposed.squares)[:, None] * decomposed.vectors,
@@ -528,7 +528,7 @@ class IncrementalPCA(PCA):
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
         super()._learn(decomposed, n_known)
         self.n_samples_seen_ = self.n_samples_
-        self.var_ = decomposed.columns.scatter / self.n_samples_
+        self.var_ = decomposed.columns.variance
 
 
 @with_parameters
@@ -571,11 +571,11 @@ class TruncatedSVD(_Decomposition):
     def _learn(self, decomposed: Decomposed, n_known: int | None = None) -> None:
         columns, kept = (
             decomposed.columns,
-            slice(min(int(self.n_components), decomposed.columns.n_finite)),
+            slice(min(int(self.n_components), decomposed.columns.weight)),
         )
         vectors, squares = _flip_signs(decomposed.vectors[kept]), decomposed.squares[kept]
-        variance = np.maximum(squares / columns.n_finite - (vectors @ columns.mean) ** 2, 0.0)
-        total = float(columns.scatter.sum()) / columns.n_finite
+        variance = np.maximum(squares / columns.weight - (vectors @ columns.mean) ** 2, 0.0)
+        total = float(columns.scatter.sum()) / columns.weight
         self.components_, self.singular_values_ = vectors, np.sqrt(squares)
         self.explained_variance_, self.explained_variance_ratio_ = variance, variance / (total or 1)
 

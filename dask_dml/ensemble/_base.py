@@ -437,10 +437,10 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
 
     def _encode(self, summary: DataSummary) -> tuple[TargetEncoder, Array]:
         self._check_target(summary)
-        return TargetEncoder(), np.array([summary.target_moment1 / summary.weight])
+        return TargetEncoder(), np.array([summary.target_moments.mean])
 
     def _check_target(self, summary: DataSummary) -> None:
-        if math.sqrt(summary.target_moment2 / summary.weight) > _MAX_TARGET:
+        if math.sqrt(summary.target_moments.sum_of_squares() / summary.weight) > _MAX_TARGET:
             raise DataError(f"y has values above {_MAX_TARGET:.2g}: rescale the target")
 
 

@@ -79,12 +79,11 @@ class LossSums:
 
     losses: Array  # shape (2, 2)
     gradient_stats: Array  # shape (trees, 3, 2)
-    scatter: float = 0.0  # forests only: sum of weight * (target - baseline) ** 2
 
     def __add__(self, other: Self) -> Self:
         gradient_stats = np.maximum(self.gradient_stats, other.gradient_stats)
         gradient_stats[:, 1] = self.gradient_stats[:, 1] + other.gradient_stats[:, 1]
-        return type(self)(self.losses + other.losses, gradient_stats, self.scatter + other.scatter)
+        return type(self)(self.losses + other.losses, gradient_stats)
 
     @property
     def nbytes(self) -> int:

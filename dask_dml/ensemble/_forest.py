@@ -88,7 +88,7 @@ class ForestBlockState(TreeBlockState):
         store_gradients(w, gradient, one, none, w, draws, 0, self._gradient_buffer, gradient_stats)
         self._is_quantized = False
         sums = [[(loss * w)[has_votes].sum(), 0.0], [w[has_votes].sum(), 0.0]]
-        return LossSums(np.array(sums), gradient_stats, float((w * gradient**2).sum()))
+        return LossSums(np.array(sums), gradient_stats)
 
 
 @with_parameters
@@ -165,11 +165,8 @@ class BaseForest(TreeEstimator):
         # Prediction sums over the trees, as in boosting, so we scale them to get the average.
         trees = replace(state.trees, values=state.trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
-        variance = 1.0  # A classifier's loss is its error rate, which needs no normalisation.
-        if not is_classifier(self):
-            assert state.loss_sums is not None
-            shift = summary.target_moment1 / summary.weight - state.baseline[0]
-            variance = state.loss_sums.scatter / summary.weight - shift**2
+        # A classifier's loss is its error rate, which needs no normalisation.
+        variance = 1.0 if is_classifier(self) else float(summary.target_moments.variance)
         self.oob_score_ = 1.0 - state.value / (variance if variance > 0.0 else 1.0)
         return self
 

@@ -222,8 +222,8 @@ def _table(summaries: Sequence[Summary], index: pd.Index) -> pd.DataFrame:
             "missing": statistics.missing,
             "infinite": statistics.infinite,
             "mean": np.where(has_finite, statistics.mean, np.nan),
-            "variance": statistics.variance,
-            "std": np.sqrt(statistics.variance),
+            "variance": statistics.sample_variance,
+            "std": np.sqrt(statistics.sample_variance),
             "min": np.where(has_finite, statistics.minimum, np.nan),
             **dict(zip(_QUANTILES, quantiles, strict=True)),
             "max": np.where(has_finite, statistics.maximum, np.nan),
@@ -469,7 +469,7 @@ def _drift(old: Columns, new: Columns) -> pd.DataFrame:
         axis=0,
     )
     with np.errstate(divide="ignore", invalid="ignore"):
-        ratio = after.variance / before.variance
+        ratio = after.sample_variance / before.sample_variance
     table = pd.DataFrame(
         {
             "mean_difference": mean.size,
@@ -517,7 +517,7 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
     The difference is divided by the square root of the average of the two variances (Austin 2009).
     """
     difference, p_value = _compare_means(one, other)
-    variances = np.array([one.variance, other.variance])
+    variances = np.array([one.sample_variance, other.sample_variance])
     counted = ~np.isnan(variances)
     with np.errstate(divide="ignore", invalid="ignore"):
         spread = np.sqrt(np.where(counted, variances, 0.0).sum(axis=0) / counted.sum(axis=0))
@@ -567,10 +567,9 @@ def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Arra
     noise = _ROUNDING * np.maximum(np.abs(one.mean), np.abs(other.mean))
     difference = other.mean - one.mean
     difference = np.where(has_values & (np.abs(difference) > noise), difference, 0.0)
-    variance = both.scatter / np.maximum(both.n_finite, 1)
     reach = np.maximum(both.maximum - both.mean, both.mean - both.minimum)
     with np.errstate(divide="ignore", invalid="ignore"):
-        spread = variance * (1.0 / one.n_finite + 1.0 / other.n_finite)
+        spread = both.variance * (1.0 / one.n_finite + 1.0 / other.n_finite)
         step = reach / np.minimum(one.n_finite, other.n_finite)
         exponent = difference**2 / (2.0 * (spread + step * np.abs(difference) / 3.0))
     return difference, np.where(difference == 0.0, 1.0, np.minimum(2.0 * np.exp(-exponent), 1.0))

@@ -302,7 +302,7 @@ class HuberRegressor(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> WidthProblem:
         epsilon = float(self.epsilon)
-        is_warm = self._is_warm() and self.coef_.shape == summary.moment1.shape
+        is_warm = self._is_warm() and self.coef_.shape == summary.mean.shape
         width = self.scale_ if is_warm else _target_std(summary)
         loss = losses.HuberLoss(-epsilon, epsilon, width)
         penalty = L2Penalty(2.0 * float(self.alpha))
@@ -375,11 +375,9 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 
 def _target_std(summary: DataSummary) -> float:
     """Return the standard deviation of the target, or 1 if all targets are zero."""
-    square = summary.target_moment2 / summary.weight
-    mean = summary.target_moment1 / summary.weight
-    # The subtraction suffers from cancellation, so a variance below 1e-12 of the mean square is
-    # only rounding error.
-    spread = float(np.sqrt(max(square - mean**2, 1e-12 * square)))
+    target = summary.target_moments
+    # The lower bound gives a constant target a scale that is proportional to its value.
+    spread = float(max(np.sqrt(target.variance), 1e-6 * abs(target.mean)))
     return spread if spread > 0.0 else 1.0
 
 

@@ -317,7 +317,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         if self.scoring is None and self.cv is None:
             metric = folds.NegativeSquaredError(summary.n_rows)
         elif self.scoring != "neg_mean_squared_error":
-            metric = folds.R2Score(summary.target_moment1 / summary.weight)
+            metric = folds.R2Score(summary.target_moments.mean)
         alphas = self._values()
         # As in `_LeastSquares`, alpha = 0 needs isotropic scaling for a minimum-norm solution. All
         # the problems must use the same scaling, so it then applies to every alpha.

@@ -20,7 +20,7 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import L2Penalty
-from dask_dml._matrix.operations import compute_moments
+from dask_dml._matrix.statistics import compute_moments
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
@@ -58,7 +58,7 @@ SUMMED_SCORES: dict[str, Callable[[DataSummary], folds.Metric]] = {
     "accuracy": lambda _: folds.Accuracy(),
     "neg_log_loss": lambda _: folds.NegativeLogLoss(),
     "neg_mean_squared_error": lambda _: folds.NegativeSquaredError(),
-    "r2": lambda summary: folds.R2Score(summary.target_moment1 / summary.weight),
+    "r2": lambda summary: folds.R2Score(summary.target_moments.mean),
 }
 
 Split = tuple[NDArray[np.intp], NDArray[np.intp]]  # row indices of the training and test sets
@@ -224,7 +224,7 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
         return len(np.unique(y)) == len(summary.classes)
     if metric in ("r2", "score") and not len(summary.classes):
         y = y.astype(np.float64)
-        distance = abs(y.mean() - summary.target_moment1 / summary.weight)
+        distance = abs(y.mean() - summary.target_moments.mean)
         return bool(y.std() > _MIN_VARIATION * distance)
     return True
 
@@ -233,15 +233,13 @@ def _summarize_subset(
     summary: DataSummary, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
 ) -> DataSummary:
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""
-    used, total = weight[is_used], float(weight[is_used].sum())
-    ratio = total / summary.weight
-    names = ("moment1", "moment2", "target_moment1", "target_moment2")
-    scaled = {name: getattr(summary, name) * ratio for name in names}
+    used = weight[is_used]
     if len(summary.classes):
         codes, n_classes = np.searchsorted(summary.classes, y[is_used]), len(summary.classes)
-        scaled["class_rows"] = np.bincount(codes, minlength=n_classes).astype(np.float64)
-        scaled["class_weight"] = np.bincount(codes, used, n_classes)
-    return replace(summary, weight=total, **scaled)
+        class_rows = np.bincount(codes, minlength=n_classes).astype(np.float64)
+        class_weight = np.bincount(codes, used, n_classes).astype(np.float64)
+        summary = replace(summary, class_rows=class_rows, class_weight=class_weight)
+    return summary.with_weight(float(used.sum()))
 
 
 def _compute_scales(
@@ -254,14 +252,13 @@ def _compute_scales(
     scales = []
     for each in sets:
         moments: Any = fold_moments.add_folds(each)
-        n_rows = fold_moments.weight[[*each]].sum()
-        square, spread = moments.moment2 / n_rows, moments.upper - moments.lower
-        variance = square - (moments.moment1 / n_rows) ** 2
-        is_exact = np.where(spread > 0.0, variance > _MIN_VARIATION**2 * square, scale < _MAX_SCALE)
+        varies = moments.maximum > moments.minimum
+        varies_enough = moments.scatter > _MIN_VARIATION**2 * moments.sum_of_squares()
+        is_exact = np.where(varies, varies_enough, scale < _MAX_SCALE)
         if not is_exact.all():
             raise IncompatibleError("outliers among the test rows dominate the scale of a column")
         # StandardScaler does not scale constant columns.
-        deviation = np.where(spread > 0.0, np.sqrt(np.abs(variance)), 1.0 / scale)
+        deviation = np.where(varies, np.sqrt(moments.variance), 1.0 / scale)
         scales.append(np.append(deviation, 1.0) if problem.fit_intercept else deviation)
     return scales
 

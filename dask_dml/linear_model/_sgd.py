@@ -246,7 +246,9 @@ class _StochasticDescent(LinearEstimator):
     ) -> None:
         """Report a too-high learning rate if the objective is far worse than an all-zero model."""
         is_class = len(summary.classes) > 0  # classifiers use the targets -1 and 1
-        size = 1.0 if is_class else math.sqrt(summary.target_moment2 / summary.weight)
+        size = (
+            1.0 if is_class else math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
+        )
         at_zero = rule.loss_at_zero(size)
         divergence_factor = (
             _VALIDATION_DIVERGENCE_FACTOR if self.early_stopping else _DIVERGENCE_FACTOR
@@ -291,8 +293,8 @@ class _StochasticDescent(LinearEstimator):
         ratio = {"l1": 1.0, "elasticnet": self.l1_ratio}.get(str(self.penalty)) or 0.0
         strength = 0.0 if self.penalty is None else float(self.alpha)
         loss, width = LOSSES[self.loss]
-        mean, square = summary.moment1 / summary.weight, summary.moment2 / summary.weight
-        variance = square - mean**2
+        mean, variance = summary.mean, summary.feature_moments.variance
+        square = variance + mean**2
         return StepRule(
             loss=loss,
             width=float(self.epsilon) if width is None else width,

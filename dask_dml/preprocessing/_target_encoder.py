@@ -22,7 +22,7 @@ from dask_dml._data.columns.target_sums import (
     GROUP_COLUMN,
     MAX_TARGET_CLASSES,
     N_GROUPS,
-    add_moments,
+    get_moments,
     group_rows,
 )
 from dask_dml._data.conversion import lazy_arrays
@@ -139,16 +139,18 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
         ``at`` holds the category of each row of ``sums``. See Micci-Barreca (2001).
         """
-        n_rows, average, spread = (each[0] for each in add_moments(sums, np.zeros_like(at), 1))
-        size = n_categories + 1  # the extra slot collects the uncounted categories (-1)
-        n, mean, scatter = (each[:-1] for each in add_moments(sums, at % size, size))
+        moments, size = get_moments(sums), n_categories + 1
+        overall = moments.pool(np.zeros_like(at), 1)
+        # The extra last entry collects the uncounted categories (-1).
+        pooled = moments.pool(at % size, size)
+        n, average = pooled.weight, float(overall.mean[0])
         with np.errstate(invalid="ignore", divide="ignore"):
             if self.smooth == "auto":
-                weight = spread / n_rows * n / (spread / n_rows * n + scatter / n)
+                weight = overall.variance * n / (overall.variance * n + pooled.variance)
             else:
                 weight = n / (n + self.smooth)
-            shrunk = weight * mean + (1.0 - weight) * average
-        return np.where(np.isnan(shrunk), average, shrunk), float(average)
+            shrunk = (weight * pooled.mean + (1.0 - weight) * average)[:-1]
+        return np.where(np.isnan(shrunk), average, shrunk), average
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         n_folds, y = self._count_folds(), self._get_target(table, y)

@@ -29,8 +29,7 @@ def test_moments_and_bounds_are_those_of_the_columns(weighted, sparse):
     X, y = rows()
     w = np.random.default_rng(1).random(len(X)) if weighted else np.ones(len(X))
     found = survey(scipy.sparse.csr_array(X) if sparse else X, y, w if weighted else None)
-    np.testing.assert_allclose(found.moment1, w @ X, rtol=1e-10)
-    np.testing.assert_allclose(found.moment2, w @ X**2, rtol=1e-12)
+    np.testing.assert_allclose(found.feature_moments.sum_of_squares(), w @ X**2, rtol=1e-12)
     np.testing.assert_array_equal(found.lower, X.min(axis=0))
     np.testing.assert_array_equal(found.upper, X.max(axis=0))
     np.testing.assert_allclose(found.mean, np.average(X, axis=0, weights=w), rtol=1e-10)
@@ -50,13 +49,13 @@ def test_a_constant_column_has_no_variance():
     np.testing.assert_array_equal(found.variance[1:], 0.0)
 
 
-def test_the_variance_of_a_column_far_from_zero_has_the_right_magnitude():
+def test_the_variance_of_a_column_far_from_zero_is_accurate():
     X, y = rows()
     X[:, 0] = 1.7e9 + 1e3 * X[:, 0]
     X[:, 1] = 1e12 + X[:, 1]
     found = survey(X, y)
     ratio = found.variance[:2] / np.var(X[:, :2], axis=0)
-    assert np.all((ratio > 0.1) & (ratio < 10.0))
+    np.testing.assert_allclose(ratio, 1.0, rtol=1e-4)  # NumPy's own mean is only this accurate
 
 
 @pytest.mark.parametrize("form", [np.asarray, np.float32, scipy.sparse.csr_array])
@@ -187,8 +186,8 @@ def test_moments_of_a_target_of_numbers():
     rng = np.random.default_rng(3)
     y, weight = rng.normal(5, 2, len(X)), rng.random(len(X))
     found = survey(X, y, weight, TargetKind.NUMBERS)
-    assert found.target_moment1 == pytest.approx(weight @ y, rel=1e-12)
-    assert found.target_moment2 == pytest.approx(weight @ y**2, rel=1e-12)
+    assert found.target_moments.mean == pytest.approx(weight @ y / weight.sum(), rel=1e-12)
+    assert found.target_moments.sum_of_squares() == pytest.approx(weight @ y**2, rel=1e-12)
     assert len(found.classes) == 0
 
 
@@ -199,10 +198,12 @@ def test_an_empty_block_changes_nothing():
         assert same(total, whole)
 
 
-def same(a: DataSummary, b: DataSummary) -> bool:
+def same(a: DataSummary, b: DataSummary, tol: float = 0.0) -> bool:
     # These are kept block by block, so they tell how rows were cut.
-    summed = set(DataSummary.__dataclass_fields__) - {"class_runs", "row_chunks"}
-    return all(np.array_equal(getattr(a, name), getattr(b, name)) for name in summed)
+    summed = set(DataSummary.__dataclass_fields__) - {"class_runs", "row_chunks", "feature_moments"}
+    is_close = np.allclose([a.mean, a.variance], [b.mean, b.variance], rtol=tol, atol=tol)
+    is_equal = all(np.array_equal(getattr(a, name), getattr(b, name)) for name in summed)
+    return is_close and is_equal and a.weight == b.weight
 
 
 @given(st.permutations(range(6)), st.sampled_from(["strings", "integers"]))
@@ -217,7 +218,7 @@ def test_surveys_can_be_added_in_any_order(order, kind):
         parts.append((X, y, rng.integers(0, 4, 40).astype(float)))
     whole = survey(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
     total = reduce(lambda a, b: a + b, (survey(*parts[k]) for k in order))
-    assert same(total, whole)
+    assert same(total, whole, tol=1e-14)
 
 
 @pytest.mark.parametrize(

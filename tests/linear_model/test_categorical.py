@@ -78,7 +78,7 @@ def test_the_survey_is_that_of_the_indicators():
         survey_rows(TargetKind.CLASSES, names, 0, X, y, weight, 0.1)
         for X in (block, block.toarray())
     )
-    for name in ("moment1", "moment2", "lower", "upper"):
+    for name in ("mean", "variance", "lower", "upper"):
         np.testing.assert_allclose(getattr(mine, name), getattr(theirs, name), rtol=1e-12)
     np.testing.assert_array_equal(mine.sample[0].X.toarray(), theirs.sample[0].X)
     block.numbers[7, 1] = np.nan

@@ -181,9 +181,8 @@ class TableSummary:
         if not n_in_text:
             return column.numbers
         sample = self.sampled(name, form)
-        return _scale(
-            value_statistics(sample[np.isfinite(sample)]), column.numbers.n_finite + n_in_text
-        )
+        statistics = value_statistics(sample[np.isfinite(sample)])
+        return statistics.with_weight(column.numbers.n_finite + n_in_text)
 
     def times(self, name: str, form: str) -> Calendar:
         """Return a column's datetime statistics, including text in ``form`` or ISO 8601."""
@@ -197,19 +196,13 @@ class TableSummary:
         times = read_times(_as_series(values), column.zone, form)
         sampled = Calendar.of_times(times[: len(self.ranks)])
         whole = Calendar.of_times(times) + column.times
-        days = _scale(sampled.days, column.times.days.n_finite + n_in_text)
+        days = sampled.days.with_weight(column.times.days.n_finite + n_in_text)
         days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
         return Calendar(days, whole.parts)
 
     def sampled_days(self, name: str, form: str) -> NDArray[np.float64]:
         """Return a column's sampled values as days since 1970, with NaN for non-datetimes."""
         return as_days(read_times(_as_series(self.sample[name]), self.columns[name].zone, form))
-
-
-def _scale(sample: ColumnStatistics, n: int) -> ColumnStatistics:
-    """Extrapolate the statistics of a sample to a population of ``n`` values."""
-    scatter = sample.scatter * (n / max(sample.n_finite, 1))
-    return replace(sample, n_finite=n if sample.n_finite else 0, scatter=scatter)
 
 
 def _as_series(sample: NDArray[Any]) -> pd.Series[Any]:

@@ -23,7 +23,7 @@ from dask_dml._data.columns import target_sums
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame
 from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
 from dask_dml._data.dtypes import cast_categories
-from dask_dml._matrix.statistics import ColumnStatistics
+from dask_dml._matrix.statistics import ColumnStatistics, Moments
 from dask_dml.errors import DataError
 
 
@@ -211,11 +211,11 @@ class SurrogateSample(pd.DataFrame):
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
         counts, values = self.selected_counts.to_numpy() * is_known, np.where(is_known, values, 0.0)
-        n = counts.sum(axis=0)
-        with np.errstate(invalid="ignore"):  # an all-missing column gets NaN, as in scikit-learn
-            mean = (counts * values).sum(axis=0) / n
-            variance = (counts * (values - mean) ** 2).sum(axis=0) / n
-        return np.rint(n).astype(np.int64), mean, variance
+        columns = np.indices(values.shape)[1].ravel()
+        pooled = Moments(counts.ravel(), values.ravel()).pool(columns, values.shape[1])
+        # An all-missing column gets NaN, as in scikit-learn.
+        mean, variance = np.where(pooled.weight > 0.0, [pooled.mean, pooled.variance], np.nan)
+        return np.rint(pooled.weight).astype(np.int64), mean, variance
 
 
 def make_summariser(table: FrameEncoding, counts: bool) -> Any:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dtypes import as_text, factorise, plain_values
+from dask_dml._matrix.statistics import Moments
 from dask_dml.errors import DataError
 
 # Samples are assigned to this many random groups, which are combined into folds for cross fitting.
@@ -27,19 +28,12 @@ GROUP_COLUMN = "\0group"
 MAX_TARGET_CLASSES = 100
 # Placeholder for all categories that are too rare to be counted individually.
 _OTHERS = "\0"
-_KEYS, _MOMENTS = ["level", "group", "label"], ["n", "mean", "scatter"]
+_KEYS = ["level", "group", "label"]
 
 
-def add_moments(sums: pd.DataFrame, at: NDArray[Any], size: int) -> list[NDArray[Any]]:
-    """Pool n, mean and scatter over the rows of ``sums`` that share an index in ``at``.
-
-    Returns three arrays of length ``size``. The mean is NaN for an index without any rows.
-    """
-    n, mean, scatter = (sums[name].to_numpy() for name in _MOMENTS)
-    total = np.bincount(at, n, size)
-    with np.errstate(invalid="ignore"):
-        means = np.bincount(at, n * mean, size) / total
-    return [total, means, np.bincount(at, scatter + n * (mean - means[at]) ** 2, size)]
+def get_moments(sums: pd.DataFrame) -> Moments:
+    """Return the moments of the target, with one entry for each row of ``sums``."""
+    return Moments(*(sums[name].to_numpy() for name in ("n", "mean", "scatter")))
 
 
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
@@ -105,8 +99,9 @@ def _add_up(sums: pd.DataFrame) -> pd.DataFrame:
     """Merge the rows that have the same category, group and label."""
     at = sums.groupby(_KEYS, dropna=False, observed=True).ngroup().to_numpy()
     _, first = np.unique(at, return_index=True)
-    total = dict(zip(_MOMENTS, add_moments(sums, at, len(first)), strict=True))
-    return sums[_KEYS].iloc[first].reset_index(drop=True).assign(**total)
+    keys = sums[_KEYS].iloc[first].reset_index(drop=True)
+    pooled = get_moments(sums).pool(at, len(first))
+    return keys.assign(n=pooled.weight, mean=pooled.mean, scatter=pooled.scatter)
 
 
 def index_categories(sums: pd.DataFrame, counted: Collection[str], n_values: int) -> pd.DataFrame:

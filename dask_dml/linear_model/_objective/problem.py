@@ -62,11 +62,11 @@ class Problem:
     scale: Array = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        n_columns = len(self.summary.moment1)
+        n_columns = len(self.summary.mean)
         is_wide = self.summary.n_rows < n_columns
         is_isotropic = self.isotropic or (is_wide and self.penalty.is_smooth)
         center = np.zeros(n_columns)
-        spread = self.summary.moment2.copy()
+        spread = self.summary.feature_moments.sum_of_squares()
         if self.fit_intercept:
             mean, variance = self.summary.mean, self.summary.variance
             # Centring costs time, so it is only done if it improves accuracy (some feature's mean
@@ -108,7 +108,7 @@ class Problem:
         summary = self.summary
         if len(summary.classes):
             return summary.class_weight / summary.weight
-        return np.array([summary.target_moment1 / summary.weight])
+        return np.array([summary.target_moments.mean])
 
     @property
     def typical_hessian(self) -> float:
@@ -286,11 +286,9 @@ class Problem:
         """An upper bound on the Hessian's eigenvalues, from its trace; inf if it is unbounded."""
         if not np.isfinite(self.loss.hessian_bound):
             return np.inf
-        summary, center, scale = self.summary, self.center, self.scale
-        shifted = summary.weight * center**2
-        square = summary.moment2 - 2.0 * center * summary.moment1 + shifted
-        # The second term is a margin for the rounding error of the subtraction above.
-        square = np.maximum(square, 0.0) + 1e-10 * (summary.moment2 + shifted)
+        summary, scale = self.summary, self.scale
+        # The margin keeps this an upper bound despite rounding errors.
+        square = (1.0 + 1e-10) * summary.feature_moments.sum_of_squares(self.center)
         if self.fit_intercept:
             square = np.append(square, summary.weight)
         trace = float(np.sum(square / scale**2))

@@ -2,8 +2,7 @@
 
 The data summary can include a random subsample of the rows, and the moments (means and scatter
 matrix) of the features and target. The moments determine the squared loss, its gradient and its
-Hessian at any coefficients, without another pass over the data. They are computed about the means
-to preserve precision for features far from zero, and merged as in Chan, Golub & LeVeque (1983).
+Hessian at any coefficients, without another pass over the data.
 
 Per-block sums reveal blocks that disagree with the rest. A coordinate-wise trimmed mean (Yin et al.
 2018) discards the blocks with the lowest and highest values, so a few blocks with arbitrary values
@@ -15,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,6 +39,7 @@ from dask_dml._loss.losses import (
 )
 from dask_dml._matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._matrix.sampling import sample_rows
+from dask_dml._matrix.statistics import Moments
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
@@ -64,30 +64,23 @@ _MAX_INFERENCE_RAW_PREDICTION = 150.0
 # -- data summary ---------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Moments(SumRecord):
-    """Weighted means and scatter matrix of p features followed by T targets."""
+@dataclass(frozen=True)
+class JointMoments(Moments):
+    """The moments of p features followed by T targets, with a full scatter matrix.
 
-    n_rows: int
-    weight: float  # sum of the weights
-    mean: Array  # shape (p + T,)
-    # The scatter matrix ``sum_i s_i (x_i - mean) (x_i - mean)^T``, shape (p + T, p + T). Entries
-    # that pair two different targets are meaningless.
-    scatter: Array
+    The scatter is ``sum_i s_i (x_i - mean) (x_i - mean)^T``, of shape (p + T, p + T). Entries that
+    pair two different targets are meaningless.
+    """
+
+    n_rows: int = 0
     n_targets: int = 1
 
     def __add__(self, other: Self) -> Self:
-        weight = self.weight + other.weight
-        fraction = other.weight / weight if weight > 0.0 else 0.0
-        delta = other.mean - self.mean
-        between = (self.weight * fraction) * (delta[:, None] * delta)
-        return replace(
-            self,
-            n_rows=self.n_rows + other.n_rows,
-            weight=weight,
-            mean=self.mean + fraction * delta,
-            scatter=(self.scatter + other.scatter) + between,
-        )
+        return replace(super().__add__(other), n_rows=self.n_rows + other.n_rows)
+
+    @staticmethod
+    def _square(deviation: Any, weight: Any) -> Any:
+        return weight * np.outer(deviation, deviation)
 
     def select_target(self, number: int) -> Self:
         """Return the moments of all features and a single target."""
@@ -121,7 +114,9 @@ class Moments(SumRecord):
         return Statistics(self.n_rows, loss, gradient[None], gram)
 
 
-def block_moments(X: BlockMatrix, target: NDArray[np.generic], weight: Array | None) -> Moments:
+def block_moments(
+    X: BlockMatrix, target: NDArray[np.generic], weight: Array | None
+) -> JointMoments:
     """Compute the moments of one block.
 
     The target has shape (n,) or (n, T).
@@ -135,7 +130,7 @@ def block_moments(X: BlockMatrix, target: NDArray[np.generic], weight: Array | N
     if weight is not None:
         first = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
     if not len(first):
-        return Moments(len(values), 0.0, np.zeros(size), np.zeros((size, size)), n_targets)
+        return JointMoments(0.0, np.zeros(size), np.zeros((size, size)), len(values), n_targets)
     # With zero coefficients and a target of -1, every residual is 1, so the gradient equals the
     # column sums.
     ones = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), 1)
@@ -156,7 +151,7 @@ def block_moments(X: BlockMatrix, target: NDArray[np.generic], weight: Array | N
         products[number, number], column_sums[number] = 2.0 * sums.loss, -sums.gradient[0, -1]
     mean = column_sums / total
     scatter = products - total * (mean[:, None] * mean)
-    return Moments(len(values), total, mean + np.append(center, shifts), scatter, n_targets)
+    return JointMoments(total, mean + np.append(center, shifts), scatter, len(values), n_targets)
 
 
 @dataclass(frozen=True)
@@ -164,7 +159,7 @@ class LinearDataSummary(DataSummary):
     """A data summary with an optional subsample of the rows and optional moments."""
 
     sample: tuple[RawBlock, ...] = ()  # rows drawn from each block, in block order
-    moments: Moments | None = None  # moments of the features and target, for least squares
+    moments: JointMoments | None = None  # moments of the features and target, for least squares
 
     def __add__(self, other: Self) -> Self:
         moments = None

@@ -312,7 +312,8 @@ def _count_rare_features(problem: Problem, n_drawn: float) -> int:
 
     A subsampled Hessian severely underestimates the curvature along these features.
     """
-    curvature = problem.multiplier * problem.typical_hessian * problem.summary.moment2
+    squares = problem.summary.feature_moments.sum_of_squares()
+    curvature = problem.multiplier * problem.typical_hessian * squares
     is_steep = curvature > _LOSS_TO_PENALTY_RATIO * problem.penalty.strength
     return int(
         np.count_nonzero((_nonzero_fractions(problem) * n_drawn < _MIN_NONZERO_ROWS) & is_steep)
@@ -323,8 +324,9 @@ def _nonzero_fractions(problem: Problem) -> Array:
     """Return, for each feature, a lower bound on the fraction of rows in which it is nonzero."""
     summary = problem.summary
     largest2 = np.maximum(summary.lower**2, summary.upper**2)
+    squares = summary.feature_moments.sum_of_squares()
     return np.divide(
-        summary.moment2, summary.weight * largest2, out=np.ones(len(largest2)), where=largest2 > 0.0
+        squares, summary.weight * largest2, out=np.ones(len(largest2)), where=largest2 > 0.0
     )
 
 

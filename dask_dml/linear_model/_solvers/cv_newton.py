@@ -317,8 +317,8 @@ class JointNewton(Solver[GridState]):
     def _mean_squares(self) -> Array:
         """Weighted mean squares of the centred features and the intercept column, shape (q,)."""
         first = self.problems[0]
-        summary, center = first.summary, first.center
-        squares = summary.moment2 - 2.0 * center * summary.moment1 + center**2 * summary.weight
+        summary = first.summary
+        squares = summary.feature_moments.sum_of_squares(first.center)
         squares = np.append(squares, summary.weight) if first.fit_intercept else squares
         return np.asarray(squares / summary.weight)
 

@@ -450,8 +450,7 @@ def _sum_squares(executor: Executor, outcome: Outcome) -> tuple[float, tuple[Any
         change = evaluation.gradient @ step + 0.5 * step @ hessian @ step
     factor = problem.multiplier
     loss_sum = max(evaluation.value + float(change), 0.0) / factor
-    null = summary.target_moment2
-    if problem.fit_intercept:
-        null -= summary.target_moment1 * (summary.target_moment1 / summary.weight)
+    target = summary.target_moments
+    null = float(target.scatter if problem.fit_intercept else target.sum_of_squares())
     information = hessian * problem.scale[:, None] * problem.scale / factor
     return passes, (information, loss_sum, 0.5 * null, 2.0 * loss_sum, 0.0)

@@ -72,7 +72,7 @@ class Goal:
             # At such a small loss per row, the model predicts every row with certainty.
             1e-14 * size if is_unpenalised and 0.0 < concordance < np.inf else 0.0,
             problem.norm_weights,
-            0.5 * problem.multiplier * problem.summary.target_moment2,
+            0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
             n_stored=problem.max_values_per_row,
             implied_extent=problem.implied_extent,
             offsets=problem.offsets,

@@ -144,7 +144,7 @@ def test_a_survey_of_column_blocks_is_that_of_whole_rows(is_weighted):
     names = tuple("vwxyz")
     whole = survey_rows(TargetKind.CLASSES, names, 3, X, y, weight)
     found = survey_rows(TargetKind.CLASSES, names, 3, split(X, (0, 2, 5)), y, weight)
-    for field in ("moment1", "moment2", "lower", "upper", "class_rows", "class_weight"):
+    for field in ("mean", "variance", "lower", "upper", "class_rows", "class_weight"):
         np.testing.assert_array_equal(getattr(found, field), getattr(whole, field), err_msg=field)
     assert (found.n_rows, found.weight) == (whole.n_rows, whole.weight)
     assert list(found.classes) == list(whole.classes)

@@ -239,8 +239,8 @@ for p, loss in [*((20, loss) for loss in losses), *wide]:
 numbers = np.arange(3000) * 0.1 + X[:3000]
 query = LinearDataSummaryQuery(TargetKind.NUMBERS, ("",) * 20, with_moments=True)
 survey = query(Block(0, X.reshape(-1, 20), numbers, X[:3000] + 0.6))
-arrays = [survey.moment1, survey.moment2, survey.moments.mean, survey.moments.scatter]
-arrays.append(np.array([survey.target_moment1, survey.target_moment2, survey.weight]))
+arrays = [survey.mean, survey.variance, survey.moments.mean, survey.moments.scatter]
+arrays.append(np.array([survey.target_moments.mean, survey.target_moments.scatter, survey.weight]))
 found["survey"] = hashlib.sha256(b"".join(array.tobytes() for array in arrays)).hexdigest()
 sparse = scipy.sparse.csr_array(np.where(X > 0.3, X, 0).reshape(-1, 20))
 for loss in (LogisticLoss(), MultinomialLoss(3), losses[-1]):
