@@ -18,21 +18,22 @@ from sklearn import naive_bayes
 from sklearn.metrics import accuracy_score
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.estimator import Estimator, rollback_on_error
 from dask_dml._base.runtime import Runtime
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import check_finite, compute_columns
+from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
-from dask_dml._engine.data_summary import DataSummary, TargetKind, aligned_weight, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
 from dask_dml._matrix.statistics import Moments, compute_moments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Estimator, rollback_on_error
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model._predict import mean_of_rows
 
 __all__ = ["GaussianNB", "MultinomialNB"]
 

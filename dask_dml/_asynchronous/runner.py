@@ -33,7 +33,7 @@ from dask_dml._asynchronous.membership import (
 from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
+from dask_dml._engine.query import Block, Executor, Query, RoundResult, ShardResult, Stopwatch
 from dask_dml.errors import ClusterError, StaleRunError, TransportError
 
 T = TypeVar("T")
@@ -236,3 +236,11 @@ class TrainingQuery(Query[TrainingResult]):
         nodes = [((0, first), TrainingResult(result, process.nbytes))]
         nodes += [((0, number), TrainingResult(result)) for number in others]
         return ShardResult(nodes, process.busy_s, worker)
+
+
+def train_peers(
+    executor: Executor, trainer: Trainer, transport: str
+) -> RoundResult[TrainingResult]:
+    """Run one peer for each of the executor's shards, until training has finished."""
+    with executor.open_network(transport) as network:
+        return executor.ask(TrainingQuery(trainer, network or LocalNetwork()))

@@ -1,1 +1,1 @@
-"""Code shared by all estimators: the base class, the runtime, persistence and `set_output`."""
+"""Code shared by estimators and transformers: the runtime, persistence and `set_output`."""

@@ -165,14 +165,6 @@ class Runtime:
         with dask.annotate(**annotations_of(lazy)):
             return ClusterExecutor(client, source, run_id, self.faults, expected_rounds)
 
-    def dashboard_client(self) -> Client | None:
-        """Return the client whose dashboard should show the fit, or None.
-
-        Fits that run inside Dask tasks are not shown, because there may be thousands of them.
-        """
-        client = None if is_in_task() else _cluster(self._client())
-        return None if client is None or client.asynchronous else client
-
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str
     ) -> tuple[Source, str]:

@@ -33,6 +33,7 @@ from dask_dml._cli.common import (
     shared_option,
     use_cluster,
 )
+from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
@@ -45,7 +46,6 @@ from dask_dml._distributed.client import current_client
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._monitoring.history import History
 from dask_dml._utils.config import shows_progress_bars
-from dask_dml._utils.display import WRITERS, prediction_frame, write_frames
 from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import DataError, StoreExistsError

@@ -7,7 +7,7 @@ import uuid
 import warnings
 from collections.abc import Callable, Sequence
 from functools import wraps
-from typing import Any
+from typing import Any, cast
 
 import dask.array as da
 import numpy as np
@@ -252,3 +252,30 @@ def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
         chunks = tuple(tuple(size.reshape(len(size), -1)[:, 0].tolist()) for size in sizes)
         known[array.name] = da.Array(array.dask, array.name, chunks, meta=array._meta)
     return [known.get(array.name, array) for array in arrays]
+
+
+def mean_of_rows(
+    values: da.Array, weight: da.Array | None, keep: Callable[[da.Array], da.Array] | None = None
+) -> da.Array:
+    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
+
+    For federated data, ``keep`` pins each block's sum to the party that holds the block.
+    """
+    if keep is not None:
+        weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight
+        total, total_weight = (
+            keep(
+                rows.map_blocks(
+                    np.sum,
+                    axis=0,
+                    keepdims=True,
+                    dtype=np.float64,
+                    chunks=((1,) * rows.numblocks[0], *rows.chunks[1:]),
+                )
+            ).sum(axis=0)
+            for rows in ((values.T * weight).T, weight)
+        )
+        return cast(da.Array, total / total_weight)
+    if weight is None:
+        return cast(da.Array, values.mean(axis=0))
+    return cast(da.Array, (values.T * weight).sum(axis=-1) / weight.sum())

@@ -35,7 +35,7 @@ from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
 from dask_dml._data.parties.federated_dataset import OwnedDataset, TransformedRows, require_target
-from dask_dml._engine.data_summary import TEXT_ADVICE, TargetKind
+from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError
 

@@ -40,11 +40,11 @@ from dask_dml._data.block_source import (
     slice_rows,
 )
 from dask_dml._distributed.client import wait_for_futures
-from dask_dml._distributed.load_balancer import choose_resident, group_reads
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import address_of
 from dask_dml._engine.query import Node, Query, ShardResult, Step, cut_block, open_block
+from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml.errors import ClusterError
 
 if TYPE_CHECKING:

@@ -15,8 +15,10 @@ from __future__ import annotations
 import math
 import statistics
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
+
+from dask_dml._engine.residency import group_reads
 
 # Blocks are moved off a worker whose load exceeds its fair share by this factor.
 TOLERANCE = 1.05
@@ -172,52 +174,6 @@ def _find_best_move(
     best = min(moves, key=busier, default=None)
     now = load[busiest] / capacity[busiest] * (1.0 - 1e-9)
     return best if best is not None and busier(best) < now else None
-
-
-def choose_resident(
-    block_nbytes: Sequence[float],
-    placed: Mapping[int, str],
-    memory_bytes: Mapping[str, float],
-    read_with_previous: Collection[int] = (),
-) -> set[int]:
-    """Choose which blocks stay in memory when not all of them fit.
-
-    Resident blocks are spread evenly among each worker's blocks, so that the worker can evaluate a
-    resident block while it reads the next streamed one.
-
-    - ``placed``: the worker of each block.
-    - ``memory_bytes``: each worker's memory budget for blocks. Unlisted workers have none.
-    - ``read_with_previous``: blocks that are read together with the preceding block. Such a group
-      is either resident or streamed as a whole.
-    """
-    chosen = set()
-    for worker, available in memory_bytes.items():
-        groups = group_reads(
-            (block for block, at in placed.items() if at == worker), read_with_previous
-        )
-        nbytes = [sum(block_nbytes[block] for block in group) for group in groups]
-        fraction = min(available / max(sum(nbytes), 1.0), 1.0)
-        seen_nbytes = resident_nbytes = 0.0
-        for group, group_nbytes in zip(groups, nbytes, strict=True):
-            seen_nbytes += group_nbytes
-            if resident_nbytes + group_nbytes <= fraction * seen_nbytes:
-                resident_nbytes += group_nbytes
-                chosen.update(group)
-    return chosen
-
-
-def group_reads(blocks: Iterable[int], read_with_previous: Collection[int]) -> list[list[int]]:
-    """Sort blocks and group the ones that are read in a single operation.
-
-    ``read_with_previous`` contains the blocks that are read together with the preceding block.
-    """
-    groups: list[list[int]] = []
-    for block in sorted(blocks):
-        if block in read_with_previous and groups and groups[-1][-1] == block - 1:
-            groups[-1].append(block)
-        else:
-            groups.append([block])
-    return groups
 
 
 def cut_shards(

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from operator import add
 from typing import Any, NamedTuple, Self, TypeVar
 
@@ -16,6 +15,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._engine.query import Block, Phase, Query, Step, Summable, TargetResult
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import BlockMatrix, describe_defect, longest_row
@@ -31,8 +31,6 @@ _MAX_CANDIDATES = 32
 # Labels are compared in batches of this many rows. Larger temporary arrays would need fresh memory
 # pages from the operating system, which takes longer than the comparison itself.
 _BATCH_ROWS = 8192
-# This hint is appended to the error when a regression target contains strings.
-TEXT_ADVICE = "to predict classes, use a classifier such as LogisticRegression"
 # These fields of `DataSummary` are combined with ``+`` when two summaries are merged.
 _SUMMED = (
     "n_rows", "feature_moments", "target_moments", "class_runs", "scatter_within_blocks",
@@ -127,14 +125,6 @@ def aligned_weight(sample_weight: NDArray[np.generic] | None) -> Array | None:
 
 
 # -- the summary ----------------------------------------------------------------------------------
-
-
-class TargetKind(Enum):
-    """The type of target: class labels, continuous values, or none (unsupervised)."""
-
-    CLASSES = "classes"
-    NUMBERS = "numbers"
-    NONE = "none"
 
 
 class BlockClasses(NamedTuple):

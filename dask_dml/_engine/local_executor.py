@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from itertools import chain
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dask_dml._data.block_source import Source, list_continuations, read_ahead
-from dask_dml._distributed.load_balancer import choose_resident, group_reads
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import (
     Block,
@@ -27,6 +26,7 @@ from dask_dml._engine.query import (
     check_aggregate,
     open_block,
 )
+from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 
 logger = logging.getLogger(__name__)
@@ -106,11 +106,8 @@ class LocalExecutor(Executor):
         last: S = passed.evaluate_shard(self._n_blocks, self._open(range(self._n_blocks)), _WORKER)
         return last
 
-    def open_network(self, transport: str) -> Any:
-        # Imported lazily, because synchronous fits do not need the transport layer.
-        from dask_dml._asynchronous.runner import LocalNetwork
-
-        return nullcontext(LocalNetwork())
+    def open_network(self, transport: str) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def publish(self, event: FaultEvent) -> None:
         logger.info("%s: %s; %s", event.kind, event.evidence, event.action)

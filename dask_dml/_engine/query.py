@@ -289,7 +289,10 @@ class Executor:
         return self.inner.chain(function, state)
 
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network over which peers train asynchronously; see `_asynchronous.runner`."""
+        """Open the network over which peers train asynchronously; see `_asynchronous.runner`.
+
+        The context yields None if all blocks are in this process, where peers need no network.
+        """
         return self.inner.open_network(transport)
 
     def publish(self, event: FaultEvent) -> None:

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Literal, ParamSpec, TypeVar
 from weakref import WeakSet, ref
 
 from distributed import Client
 
-from dask_dml._base.runtime import Runtime
+from dask_dml._distributed.client import current_client, is_in_task
 from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.loop import Callback, FitEnded, RunSpec, StageStarted
@@ -63,9 +63,12 @@ _call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 @contextmanager
 def track_call(
-    owner: Any, runtime: Runtime | None = None, callbacks: Sequence[Callback] = ()
+    owner: Any, client: Client | Literal["local"] | None = None, callbacks: Sequence[Callback] = ()
 ) -> Iterator[TrackedCall]:
-    """Track the stages of a call. A nested call on the same ``owner`` joins the outer one."""
+    """Track the stages of a call. A nested call on the same ``owner`` joins the outer one.
+
+    ``client`` has the same meaning as in `Runtime`.
+    """
     known = _call.get()
     outer = None if known is None else known()
     if outer is not None and outer.owner is owner:
@@ -73,7 +76,7 @@ def track_call(
         return
     history = History(getattr(owner, "__name__", type(owner).__name__), new_run_id())
     call = TrackedCall(owner, history, [history, *default_progress(), *callbacks])
-    client = (runtime or Runtime()).dashboard_client()
+    client = _get_dashboard_client(client)
     token = _call.set(ref(call))
     try:
         with _report_compilation(client, call), shown_on_dashboard(client, history):
@@ -98,6 +101,17 @@ def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
             return function(*args, **kwargs)
 
     return call
+
+
+def _get_dashboard_client(client: Client | Literal["local"] | None) -> Client | None:
+    """Return the client whose dashboard should show a call, or None.
+
+    Calls inside Dask tasks are not shown, because there may be thousands of them.
+    """
+    if is_in_task():
+        return None
+    client = current_client() if client is None else client
+    return client if isinstance(client, Client) and not client.asynchronous else None
 
 
 @contextmanager

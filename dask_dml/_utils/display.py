@@ -1,20 +1,14 @@
-"""Display results as text, tables or JSON, and write predictions to files block by block."""
+"""Display results as text, tables or JSON."""
 
 from __future__ import annotations
 
 import html
 import math
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import pandas as pd
-
-from dask_dml._data.io.file_schema import arrow
-from dask_dml._utils.paths import atomic_path
-from dask_dml.errors import DataError
 
 _number = "{:.4g}".format
 
@@ -59,70 +53,3 @@ def plain_json(value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     return value
-
-
-def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
-    """Convert the predictions for one block to a DataFrame.
-
-    ``block`` maps column names to arrays of shape (n,), and has two special keys. "proba" holds
-    probabilities of shape (n, K), whose columns are named after ``labels``. "kept" holds a frame of
-    input columns, which are placed first.
-    """
-    columns = {name: values.array for name, values in block.get("kept", {}).items()}
-    columns |= {name: np.asarray(block[name]) for name in block if name not in ("kept", "proba")}
-    if "proba" in block:
-        columns |= dict(zip(labels, block["proba"].T, strict=True))
-    return pd.DataFrame(columns)
-
-
-def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
-    """Write a stream of DataFrames to a single file, and return the total number of rows.
-
-    The path must end in .csv, .parquet or .npy. An existing file is replaced only once the new one
-    is complete. A NumPy file holds the column "prediction" with shape (n,) if there is one, and
-    otherwise all columns with shape (n, K).
-
-    Raises DataError if text predictions are written to .npy, and IngestError if the suffix is
-    .parquet but pyarrow is not installed.
-    """
-    lengths: list[int] = []
-
-    def count(frame: pd.DataFrame) -> pd.DataFrame:
-        lengths.append(len(frame))
-        return frame
-
-    with atomic_path(path) as temporary:
-        WRITERS[path.suffix.lower()](temporary, map(count, frames))
-    return sum(lengths)
-
-
-def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
-    with path.open("w", encoding="utf-8", newline="") as file:
-        for i, frame in enumerate(frames):
-            frame.to_csv(file, index=False, header=i == 0)
-
-
-def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
-    to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
-    first = next(frames)
-    # We omit pandas' metadata for Arrow dtypes: pandas does not need it and cannot always parse it.
-    named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
-    metadata = to_table(first[named], preserve_index=False).schema.metadata
-    schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)
-    with parquet.ParquetWriter(path, schema) as writer:
-        for frame in chain([first], frames):
-            writer.write_table(to_table(frame, schema=schema, preserve_index=False))
-
-
-def _write_npy(path: Path, frames: Iterator[pd.DataFrame]) -> None:
-    values = np.concatenate([frame.get("prediction", frame).to_numpy() for frame in frames])
-    if values.dtype.kind not in "biuf":
-        raise DataError("predictions that are text cannot go to .npy: use .csv or .parquet")
-    np.save(path, values)
-
-
-WRITERS: dict[str, Callable[[Path, Iterator[pd.DataFrame]], None]] = {
-    ".csv": _write_csv,
-    ".parquet": _write_parquet,
-    ".npy": _write_npy,
-}

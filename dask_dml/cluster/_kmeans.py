@@ -16,7 +16,6 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state, check_scalar
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.estimator import Estimator, RunParameters, ask, train
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_frames import as_predictions
@@ -28,6 +27,7 @@ from dask_dml._utils.param_validation import NotNegative, check_choice, no_effec
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, compute_squared_distances
 from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
+from dask_dml.core._estimator import Estimator, RunParameters, ask, train
 from dask_dml.errors import DataError, IncompatibleError
 
 

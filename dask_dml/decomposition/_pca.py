@@ -18,15 +18,15 @@ from sklearn.utils import check_random_state
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.estimator import Estimator, RunParameters
 from dask_dml._base.set_output import RowTransformer, like_rows
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_arrays import map_rows, mean_of_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import DataSummary, TargetKind
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import PrecomputedSums
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
@@ -45,6 +45,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Estimator, RunParameters
 from dask_dml.decomposition._eigensolver import (
     MAX_GRAM_FEATURES,
     Eigensolver,
@@ -53,7 +54,6 @@ from dask_dml.decomposition._eigensolver import (
 )
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
-from dask_dml.linear_model._predict import mean_of_rows
 
 # Minimum number of power iterations, not counting the first multiplication by the scatter matrix.
 _MIN_POWER_ITERATIONS = 4

@@ -17,7 +17,6 @@ from sklearn.metrics import accuracy_score, r2_score
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_monotonic_cst, check_is_fitted
 
-from dask_dml._base.estimator import Estimator, RunParameters, WeightedClasses, rollback_on_error
 from dask_dml._base.persistence import Saved
 from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._data.columns.category_codes import (
@@ -28,7 +27,8 @@ from dask_dml._data.columns.category_codes import (
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder, TargetKind
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
 from dask_dml._engine.query import Block
 from dask_dml._utils.param_validation import (
     BinCount,
@@ -39,6 +39,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses, rollback_on_error
 from dask_dml.ensemble._binning import Binner, SampledRows, SampleRows, bin_source
 from dask_dml.ensemble._booster import EnsembleSolver, EnsembleState
 from dask_dml.ensemble._grower import TreeParameters

@@ -15,17 +15,19 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.estimator import Run, RunParameters, WeightedClasses
 from dask_dml._base.persistence import Ownership
 from dask_dml._data.block_source import Source
+from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.fault_events import DISAGREE, DISAGREE_ADVICE
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, DISAGREEING, INEXACT, STALLED, VANISHED
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Run, RunParameters, WeightedClasses
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
@@ -35,7 +37,7 @@ from dask_dml.linear_model._objective.queries import (
     LinearDataSummaryQuery,
     check_blocks,
 )
-from dask_dml.linear_model._predict import Finish, FittedLinearModel, mean_of_rows, squeeze_outputs
+from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
 from dask_dml.linear_model._solvers.protocol import Minimiser, SolverState
 

@@ -20,7 +20,6 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._base.estimator import Run
 from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import TargetEncoder
 from dask_dml._engine.local_executor import LocalExecutor
@@ -28,6 +27,7 @@ from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import PrecomputedSums, RoundResult
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Run
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.queries import LinearDataSummary
 from dask_dml.linear_model._objective.request import Ask, Request

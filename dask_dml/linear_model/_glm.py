@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Literal, Self
 import dask.array as da
 import numpy as np
 
+from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
@@ -32,7 +33,7 @@ from dask_dml.linear_model._base import (
     SolverParameters,
 )
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._predict import Finish, mean_of_rows, squeeze_outputs
+from dask_dml.linear_model._predict import Finish, squeeze_outputs
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import scipy.sparse
 
-from dask_dml._base.estimator import Run
 from dask_dml._data.block_source import Source
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
@@ -26,6 +25,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Run
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearRegressor, SolverParameters
 from dask_dml.linear_model._cross_validation import (

@@ -9,13 +9,13 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from dask_dml._base.estimator import ask
 from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import ElasticNetPenalty, LogisticLoss, MultinomialLoss
 from dask_dml._utils.param_validation import Fraction, PositiveOrInf, no_effect, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import ask
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, SolverParameters
 from dask_dml.linear_model._cross_validation import (

@@ -20,15 +20,15 @@ from numpy.typing import NDArray
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.estimator import Estimator
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import LazyRows, map_rows
+from dask_dml._data.dask_arrays import LazyRows, map_rows, mean_of_rows
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._engine.data_summary import TargetKind
+from dask_dml._data.targets import TargetKind
 from dask_dml._matrix.operations import column_edges
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Estimator
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
@@ -261,30 +261,3 @@ def _join_contributions(
 def squeeze_outputs(raw_prediction: Array) -> Array:
     """Reshape raw predictions from (n, 1) to (n,), leaving (n, K) unchanged for K > 1."""
     return raw_prediction[:, 0] if raw_prediction.shape[1] == 1 else raw_prediction
-
-
-def mean_of_rows(
-    values: da.Array, weight: da.Array | None, keep: Callable[[da.Array], da.Array] | None = None
-) -> da.Array:
-    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
-
-    For federated data, ``keep`` pins each block's sum to the party that holds the block.
-    """
-    if keep is not None:
-        weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight
-        total, total_weight = (
-            keep(
-                rows.map_blocks(
-                    np.sum,
-                    axis=0,
-                    keepdims=True,
-                    dtype=np.float64,
-                    chunks=((1,) * rows.numblocks[0], *rows.chunks[1:]),
-                )
-            ).sum(axis=0)
-            for rows in ((values.T * weight).T, weight)
-        )
-        return cast(da.Array, total / total_weight)
-    if weight is None:
-        return cast(da.Array, values.mean(axis=0))
-    return cast(da.Array, (values.T * weight).sum(axis=-1) / weight.sum())

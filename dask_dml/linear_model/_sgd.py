@@ -20,13 +20,13 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.multiclass import _check_partial_fit_first_call
 
 from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.estimator import Estimator, Run
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.solver import MAX_ITER
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import Estimator, Run
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor
 from dask_dml.linear_model._objective.local_steps import StepRequest

@@ -3,6 +3,7 @@ from ._evaluate import evaluate as evaluate
 from ._plot import plot_calibration as plot_calibration
 from ._plot import plot_comparison as plot_comparison
 from ._plot import plot_confusion as plot_confusion
+from ._plot import plot_history as plot_history
 from ._plot import plot_roc as plot_roc
 from ._scorer import check_scoring as check_scoring
 from ._scorer import get_scorer as get_scorer

@@ -41,12 +41,25 @@ def plot_history(
     """Plot the objective against the round, and mark the rounds in which workers left or joined.
 
     Rounds that ran on a subsample are drawn as a separate line, because their objective is only an
-    estimate. ``history`` and ``faults`` are the `history_` and `faults_` of a fitted estimator.
+    estimate.
+
+    Parameters
+    ----------
+    history : DataFrame
+        The `history_` of a fitted estimator.
+    faults : DataFrame, optional
+        Its `faults_`.
+    ax : matplotlib Axes, optional
+        Where to draw. By default, a new figure is created.
+
+    Returns
+    -------
+    matplotlib Axes
 
     Examples
     --------
     >>> from dask_dml.linear_model import LogisticRegression
-    >>> from dask_dml.metrics._plot import plot_history
+    >>> from dask_dml.metrics import plot_history
     >>> model = LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
     >>> plot_history(model.history_, model.faults_).get_xlabel()
     'round'

@@ -7,13 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._distributed.load_balancer import (
-    TOLERANCE,
-    assign_blocks,
-    choose_resident,
-    cut_shards,
-    limit_capacity,
-)
+from dask_dml._distributed.load_balancer import TOLERANCE, assign_blocks, cut_shards, limit_capacity
+from dask_dml._engine.residency import choose_resident
 
 
 def busy(placed, nbytes, capacity):

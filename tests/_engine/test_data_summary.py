@@ -8,7 +8,8 @@ import scipy.sparse
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder, summarize_block
 from dask_dml.errors import DataError
 
 NAMES = ("distance", "speed", "delay")

@@ -10,12 +10,8 @@ import scipy.sparse
 from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
-from dask_dml._engine.data_summary import (
-    DataSummaryQuery,
-    TargetEncoder,
-    TargetKind,
-    summarize_block,
-)
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummaryQuery, TargetEncoder, summarize_block
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum

@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.losses import reference_statistics
 
-from dask_dml._engine.data_summary import EncodedBlock, TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import EncodedBlock, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,

@@ -11,7 +11,8 @@ from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 from support.queries import survey_rows
 
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import EncodedBlock, HeldOut, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,

@@ -15,7 +15,8 @@ from support.losses import reference_statistics
 from support.queries import survey_rows
 
 import dask_dml as dml
-from dask_dml._engine.data_summary import TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders

@@ -10,7 +10,8 @@ from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from support.queries import survey_rows
 
 import dask_dml as dml
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder, TargetKind
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.query import RoundResult, TreeSum
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from dask_dml._engine.data_summary import TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import StoredState
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics

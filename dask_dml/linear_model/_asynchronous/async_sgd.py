@@ -38,7 +38,7 @@ from dask_dml._asynchronous.membership import (
     TrainingResult,
 )
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
-from dask_dml._asynchronous.runner import TrainingQuery
+from dask_dml._asynchronous.runner import train_peers
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import DataSummary
@@ -324,8 +324,7 @@ def run_async_sgd(
         plan.transport == "udp" and descent.request.state.size <= _MAX_DATAGRAM_VALUES,
         plan.compression == "int8",
     )
-    with executor.open_network(plan.transport) as network:
-        result = executor.ask(TrainingQuery(fit, network))
+    result = train_peers(executor, fit, plan.transport)
     trained = result.total.result
     progress.objectives, progress.reason = trained.arrays["objectives"], trained.values["reason"]
     if progress.reason == OVERFLOW:

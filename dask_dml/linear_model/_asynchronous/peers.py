@@ -36,7 +36,7 @@ from dask_dml._asynchronous.membership import (
     Trainer,
     TrainingResult,
 )
-from dask_dml._asynchronous.runner import TrainingQuery
+from dask_dml._asynchronous.runner import train_peers
 from dask_dml._asynchronous.topology import (
     TrainingPlan,
     arrange_groups,
@@ -136,8 +136,7 @@ def minimise_asynchronously(
         start = run_synchronously(before, start).state.point
     trainer = _make_trainer(plan, problem, start, executor, rounds, journal)
     if trainer is not None:
-        with executor.open_network(plan.transport) as network:
-            result = executor.ask(TrainingQuery(trainer, network))
+        result = train_peers(executor, trainer, plan.transport)
         trained = result.total.result
         if plan.journal is not None and journal is None:
             write_journal(plan.journal, row_chunks, trained.arrays["journal"])

@@ -11,7 +11,8 @@ from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 from support.queries import ask_for_sums, survey_rows
 
-from dask_dml._engine.data_summary import DataSummaryPhases, TargetKind
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummaryPhases
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
     GammaLoss,

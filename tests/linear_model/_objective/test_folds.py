@@ -10,13 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.model_selection import KFold, StratifiedKFold
 
-from dask_dml._engine.data_summary import (
-    EncodedBlock,
-    HeldOut,
-    TargetEncoder,
-    TargetKind,
-    summarize_block,
-)
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetEncoder, summarize_block
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.errors import DataError

@@ -218,7 +218,7 @@ from dask_dml.linear_model._objective.folds import *
 from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 from dask_dml._engine.query import Block
 from dask_dml._engine.data_summary import EncodedBlock, HeldOut
-from dask_dml._engine.data_summary import TargetKind
+from dask_dml._data.targets import TargetKind
 
 state = np.arange(60_000, dtype=np.uint64) * np.uint64(2654435761) % np.uint64(1000003)
 X = (state.astype(np.float64) / 1000003.0 - 0.5).astype(np.float32)

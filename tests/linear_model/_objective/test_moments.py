@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.queries import survey_rows
 
-from dask_dml._engine.data_summary import TargetKind
+from dask_dml._data.targets import TargetKind
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.queries import block_moments

@@ -7,7 +7,8 @@ import pytest
 import scipy.sparse
 from support.queries import encoded_block
 
-from dask_dml._engine.data_summary import TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.query import TreeSum, evaluate_in_phases
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock

@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.losses import evaluate
 
-from dask_dml._engine.data_summary import TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.problem import Problem

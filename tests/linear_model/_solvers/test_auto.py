@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from support.solving import Case
 
-from dask_dml._engine.data_summary import TargetKind, summarize_block
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._loss.losses import ElasticNetPenalty, L2Penalty, LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from dask_dml._utils.display import WRITERS, prediction_frame, write_frames
+from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml.errors import DataError
 
 CUTS = [[], [3], [1, 2, 5]]

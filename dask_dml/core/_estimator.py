@@ -32,11 +32,12 @@ from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import Checkpoint, CheckpointManager, describe_fit
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder, TargetKind
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
@@ -318,7 +319,7 @@ class Estimator(Storable):
 
     def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
         """Report the progress of a method call. User callbacks are included only for fits."""
-        return track_call(self, self._runtime(), self.callbacks if is_fit else ())
+        return track_call(self, self._runtime().client, self.callbacks if is_fit else ())
 
     def _set_columns(self, rows: Rows, n_columns: int) -> None:
         """Set `n_features_in_` and `feature_names_in_`."""

@@ -1,0 +1,16 @@
+"""The kinds of target that an estimator can learn from."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+# This hint is appended to the error when a regression target contains strings.
+TEXT_ADVICE = "to predict classes, use a classifier such as LogisticRegression"
+
+
+class TargetKind(Enum):
+    """The type of target: class labels, continuous values, or none (unsupervised)."""
+
+    CLASSES = "classes"
+    NUMBERS = "numbers"
+    NONE = "none"
