@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
+
 from dask_dml import __version__
+
+sys.path.append(str(Path(__file__).parent / "_extensions"))
 
 project = "dask_dml"
 author = "dask_dml developers"
@@ -10,31 +15,31 @@ copyright = "2026, dask_dml developers"
 release = version = __version__
 
 extensions = [
-    "myst_parser",
+    "myst_nb",
+    "notebook_gallery",
     "numpydoc",
     "sphinx.ext.autodoc",
     "sphinx.ext.autosummary",
     "sphinx.ext.mathjax",
     "sphinx.ext.viewcode",
+    "sphinx_design",
 ]
-exclude_patterns = ["_build", "performance_figures.md"]
+templates_path = ["_templates"]
+exclude_patterns = ["_build", "_templates", "performance_figures.md"]
 # Docstrings of scikit-learn, which our classes inherit, refer to its own pages.
 suppress_warnings = ["config.cache", "ref.ref", "ref.term"]
 
 myst_enable_extensions = ["colon_fence", "deflist", "dollarmath"]
 myst_heading_anchors = 3
+nb_execution_mode = "off"  # The notebooks are stored with their outputs.
+nb_merge_streams = True
 
 autosummary_generate = True
 autodoc_typehints = "none"  # numpydoc's sections give the types
 numpydoc_show_class_members = False
 numpydoc_class_members_toctree = False
 
-html_theme = "pydata_sphinx_theme"
+html_theme = "furo"
 html_title = "dask_dml"
-# The guide has no pages below its pages: an empty column, whose room its tables need.
-html_sidebars = {"*": [], "api": ["sidebar-nav-bs"]}
-html_theme_options = {
-    "show_prev_next": True,
-    "navigation_with_keys": False,
-    "secondary_sidebar_items": ["page-toc"],
-}
+html_static_path = ["_static"]
+html_css_files = ["custom.css"]

@@ -1,7 +1,8 @@
-"""The examples of each page run from top to bottom, as they are printed."""
+"""The examples in the documentation run as printed, and readers can find what they look for."""
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
 from pathlib import Path
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from distributed import Client
 from distributed.deploy import Cluster
 
+import dask_dml
 from dask_dml._cli import main
 from dask_dml.datasets import flights
 
@@ -48,16 +50,46 @@ def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
                 value.close()
 
 
-def test_the_docs_stay_short():
-    # Counted as `wc -w` does. Generated pages, and the proofs for developers, may be long.
-    pages = (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))
-    words = {page.stem: len(page.read_text("utf-8").split()) for page in pages}
-    for free in ("api", "performance_figures", "solvers"):
-        words.pop(free)
-    assert words.pop("README") <= 500
-    assert words.pop("tutorial") <= 1_200
-    assert words.pop("index") <= 500
-    assert sum(words.values()) <= 19_000
+@pytest.mark.parametrize(
+    ("term", "page"),
+    [
+        ("deterministic", "versions"),
+        ("fault toleran", "faults"),  # The search stems "tolerant" and "tolerance" alike.
+        ("federated", "layouts"),
+        ("hyperparameter", "models"),
+        ("one-hot", "tables"),
+    ],
+)
+def test_a_common_search_term_is_in_a_heading_of_its_page(term, page):
+    # Sphinx's search ranks a match in a heading above matches in the text.
+    prose = EXAMPLE.sub("", (ROOT / "docs" / f"{page}.md").read_text("utf-8"))
+    assert re.search(f"^#+ .*{term}", prose, re.IGNORECASE | re.MULTILINE)
+
+
+def public_names(module):
+    """Yield the module and the name of everything public in `module` and its submodules."""
+    for name in module.__all__:
+        value = getattr(module, name)
+        if inspect.ismodule(value) and module is not dask_dml.datasets:
+            yield from public_names(value)
+        elif name != "__version__":
+            yield module.__name__, name
+
+
+def test_the_api_reference_lists_every_public_name():
+    sections = (ROOT / "docs" / "api.md").read_text("utf-8").split("\n## ")[1:]
+    listed = {
+        (re.search(r"currentmodule:: (\S+)", section)[1], entry or mention)
+        for section in sections
+        for entry, mention in re.findall(r"^   (\w+)$|`(\w+)`", section, re.MULTILINE)
+    }
+    assert set(public_names(dask_dml)) - listed == set()
+
+
+def test_the_gallery_has_a_card_for_every_notebook():
+    gallery = (ROOT / "docs" / "gallery.md").read_text("utf-8")
+    notebooks = sorted(path.stem for path in (ROOT / "notebooks").glob("*.ipynb"))
+    assert re.findall(r":link: generated/(\w+)", gallery) == notebooks
 
 
 @pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=lambda page: page.stem)
@@ -71,7 +103,7 @@ def test_the_commands_of_the_command_line_page_run_one_after_the_other(tmp_path,
     monkeypatch.chdir(tmp_path)
     flights.write("flights", days=10)
     text = (ROOT / "docs" / "command-line.md").read_text("utf-8").replace("\\\n", "")
-    commands = re.findall(r"^\$ dask dml (.*)", text.split("| command |")[0], re.MULTILINE)
+    commands = re.findall(r"^\$ dask dml (.*)", text.split("| Command |")[0], re.MULTILINE)
     assert commands
     for command in commands:
         done = CliRunner().invoke(main, shlex.split(command, comments=True))

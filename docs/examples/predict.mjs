@@ -1,4 +1,4 @@
-// Prints the probability of each class, by a LogisticRegression for two classes that dask_dml saved.
+// Prints the class probabilities of a binary LogisticRegression saved by dask_dml.
 //
 //   node predict.mjs model.zarr '{"mean radius": 14.1, "mean texture": 19.3}'
 
@@ -29,11 +29,11 @@ function readJson(group) {
   return JSON.parse(readFileSync(`${group}/zarr.json`, "utf8"));
 }
 
-// Reads an array of float64 that is a single chunk: its values, then 4 bytes of checksum.
+// Reads a single-chunk float64 array: its values, followed by a 4-byte checksum.
 function readArray(name, chunk) {
   const { shape, codecs } = readJson(`${folder}/${name}`);
-  const found = codecs.map((codec) => codec.name).join();
-  if (found !== "bytes,crc32c") throw new Error(`${name} is stored with ${found}: save it again`);
+  const codecNames = codecs.map((codec) => codec.name).join();
+  if (codecNames !== "bytes,crc32c") throw new Error(`${name} is stored with ${codecNames}: save it again`);
   const bytes = readFileSync(`${folder}/${name}/${chunk}`);
   const length = shape.reduce((product, size) => product * size, 1);
   return Array.from({ length }, (_, i) => bytes.readDoubleLE(8 * i));
