@@ -1,12 +1,12 @@
 """Compiled losses, which evaluate the loss, gradient and hessian of many samples at once.
 
-To add a loss, write a function like the ones below and register it in `_COMPILED`. The function
+To compile a loss, write a function like the ones below and register it in `_COMPILED`. The function
 takes raw predictions of shape (K, n) and the fields of the loss as `parameters`, and writes the
 terms that `Loss.evaluate` would return into arrays with the same layout. A loss with a width
 overwrites the raw predictions with its width column.
 
-Use only basic arithmetic, which rounds identically on every CPU, and the functions in this module.
-Math libraries give different results on different CPUs.
+Use only basic arithmetic, which rounds identically on every CPU, and the functions in
+`_matrix.kernels.elementary`. Math libraries give different results on different CPUs.
 """
 
 from __future__ import annotations
@@ -34,21 +34,9 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
-from dask_dml._matrix.kernels.jit import callback, compiled, inlined, read_only, writable
+from dask_dml._matrix.kernels.elementary import clip, exp, log, log1p, positive, twice_artanh
+from dask_dml._matrix.kernels.jit import callback, compiled, read_only, writable
 from dask_dml._utils.typing import Array
-
-_LOG2_E = 1.4426950408889634
-# log(2) is split into a high and a low part. The product of the high part with an integer of up to
-# 11 bits is exact.
-_LN2_HIGH = 6.93147180369123816490e-01
-_LN2_LOW = 1.90821492927058770002e-10
-# Adding this constant to a number below 2**51 rounds it to an integer, which can then be read from
-# the low bits of the sum.
-_ROUNDER = 6755399441055744.0
-_BITS_OF_ROUNDER = 0x4338000000000000
-_BITS_OF_ONE = 0x3FF0000000000000
-_BITS_OF_SQRT_HALF = 0x3FE6A09E667F3BCD
-_MIN_NORMAL = 2.2250738585072014e-308
 
 
 class TermArrays(NamedTuple):
@@ -81,7 +69,7 @@ def compiled_loss(loss: Loss) -> CompiledLoss | None:
         return None
     parameters = np.array(astuple(cast(Any, loss)), dtype=np.float64)
     evaluate = _callback(_COMPILED[kind])
-    return CompiledLoss(evaluate, parameters, kind is MultinomialLoss, kind is HuberLoss)
+    return CompiledLoss(evaluate, parameters, loss.is_coupled, loss.has_width)
 
 
 @functools.cache
@@ -142,83 +130,6 @@ def _call(
     evaluate(raw_prediction, target, parameters, terms)
 
 
-@inlined
-def _to_bits(x: float) -> Any:
-    return np.float64(x).view(np.int64)
-
-
-@inlined
-def _from_bits(bits: int) -> Any:
-    return np.int64(bits).view(np.float64)
-
-
-# The next two functions order their comparisons so that NaN is propagated.
-
-
-@inlined
-def _clip(x: float, lower: float, upper: float) -> float:
-    x = lower if x < lower else x
-    return upper if x > upper else x
-
-
-@inlined
-def _positive(x: float) -> float:
-    return 0.0 if x < 0.0 else x
-
-
-@inlined
-def _exp(x: float) -> Any:
-    """Compute exp(x) to about one unit in the last place, with x clipped to [-708, 709]."""
-    x = _clip(x, -708.0, 709.0)
-    shifted = x * _LOG2_E + _ROUNDER
-    power = _from_bits((_to_bits(shifted) << 52) + _BITS_OF_ONE)
-    whole = shifted - _ROUNDER
-    r = (x - whole * _LN2_HIGH) - whole * _LN2_LOW
-    # The Taylor series is split into independent parts that the CPU can evaluate in parallel.
-    r2 = r * r
-    r4 = r2 * r2
-    a = (0.5 + r * (1.0 / 6.0)) + r2 * (1.0 / 24.0 + r * (1.0 / 120.0))
-    b = (1.0 / 720.0 + r * (1.0 / 5040.0)) + r2 * (1.0 / 40320.0 + r * (1.0 / 362880.0))
-    c = (1.0 / 3628800.0 + r * (1.0 / 39916800.0)) + r2 * (
-        1.0 / 479001600.0 + r * (1.0 / 6227020800.0)
-    )
-    return (1.0 + (r + r2 * ((a + r4 * b) + (r4 * r4) * c))) * power
-
-
-@inlined
-def _twice_artanh(s: float) -> Any:
-    """Compute ``log((1 + s) / (1 - s))`` for s up to 1/3."""
-    u = s * s
-    u2 = u * u
-    u4 = u2 * u2
-    u8 = u4 * u4
-    a = (1.0 + u * (1.0 / 3.0)) + u2 * (1.0 / 5.0 + u * (1.0 / 7.0))
-    b = (1.0 / 9.0 + u * (1.0 / 11.0)) + u2 * (1.0 / 13.0 + u * (1.0 / 15.0))
-    c = (1.0 / 17.0 + u * (1.0 / 19.0)) + u2 * (1.0 / 21.0 + u * (1.0 / 23.0))
-    d = (1.0 / 25.0 + u * (1.0 / 27.0)) + u2 * (1.0 / 29.0 + u * (1.0 / 31.0))
-    return 2.0 * s * ((a + u4 * b) + u8 * ((c + u4 * d) + u8 * (1.0 / 33.0)))
-
-
-@inlined
-def _log(x: float) -> Any:
-    """Compute the logarithm of a positive number to about one unit in the last place."""
-    is_tiny = x < _MIN_NORMAL
-    bits = _to_bits(x * 18014398509481984.0 if is_tiny else x)
-    exponent = (bits - _BITS_OF_SQRT_HALF) >> 52
-    m = _from_bits(bits - (exponent << 52))
-    power = _from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
-    power = power - 54.0 if is_tiny else power
-    series = _twice_artanh((m - 1.0) / (m + 1.0))
-    return power * _LN2_HIGH + (series + power * _LN2_LOW)
-
-
-@inlined
-def _log1p(x: float) -> Any:
-    """Compute ``log(1 + x)`` for x >= 0, without losing precision when x is small."""
-    sum_ = 1.0 + x
-    return _log(sum_) + (x - (sum_ - 1.0)) / sum_
-
-
 def _squared(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     for i in range(len(target)):
@@ -233,7 +144,7 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
     # Writing the loss in terms of the margin avoids cancellation for samples that are classified
     # correctly with high confidence.
     for i in range(len(target)):
-        losses[i] = _exp(-abs(raw_prediction[0, i]))
+        losses[i] = exp(-abs(raw_prediction[0, i]))
     for i in range(len(target)):
         sign = 1.0 - 2.0 * target[i]
         neg_margin = sign * raw_prediction[0, i]
@@ -246,7 +157,7 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
         far = tail * near
         gradients[0, i] = sign * (near if neg_margin >= 0.0 else far)
         hessians[0, i] = near * far
-        losses[i] = _twice_artanh(tail * (one * inverse)) + _positive(neg_margin)
+        losses[i] = twice_artanh(tail * (one * inverse)) + positive(neg_margin)
 
 
 def _multinomial(
@@ -272,12 +183,12 @@ def _multinomial(
     for k in range(n_outputs):
         for i in range(n_rows):
             shifted = raw_prediction[k, i] - top[i]
-            power = _exp(shifted)
+            power = exp(shifted)
             hessians[k, i] = power
             rest[i] += 0.0 if top_class[i] == float(k) else power
             at_target[i] = shifted if target[i] == float(k) else at_target[i]
     for i in range(n_rows):
-        losses[i] = _log1p(rest[i]) - at_target[i]
+        losses[i] = log1p(rest[i]) - at_target[i]
         rest[i] = 1.0 / (1.0 + rest[i])
         at_target[i] = 0.0
     for k in range(n_outputs):
@@ -293,10 +204,10 @@ def _multinomial(
 def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     for i in range(len(target)):
-        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
+        z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
-        mean = _exp(z)
-        losses[i] = mean - y * z + (y * _log(y if y > 0.0 else 1.0) - y)
+        mean = exp(z)
+        losses[i] = mean - y * z + (y * log(y if y > 0.0 else 1.0) - y)
         gradients[0, i] = mean - y
         hessians[0, i] = mean
 
@@ -304,23 +215,24 @@ def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
 def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     for i in range(len(target)):
-        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
+        z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
-        ratio = y * _exp(-z)
-        losses[i] = ratio - 1.0 + (z - _log(y))
+        ratio = y * exp(-z)
+        losses[i] = ratio - 1.0 + (z - log(y))
         gradients[0, i] = 1.0 - ratio
         hessians[0, i] = ratio
 
 
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
-    above, below = 2.0 - parameters[0], parameters[0] - 1.0
+    (power,) = parameters
+    above, below = 2.0 - power, power - 1.0
     for i in range(len(target)):
-        z = _clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
+        z = clip(raw_prediction[0, i], -MAX_RAW_PREDICTION, MAX_RAW_PREDICTION)
         y = target[i]
-        up = _exp(above * z)
-        down = y * _exp(-below * z)
-        best = _exp(above * _log(y)) / (below * above) if y > 0.0 else 0.0
+        up = exp(above * z)
+        down = y * exp(-below * z)
+        best = exp(above * log(y)) / (below * above) if y > 0.0 else 0.0
         losses[i] = up / above + down / below - best
         gradients[0, i] = up - down
         hessians[0, i] = above * up + below * down
@@ -336,7 +248,7 @@ def _squared_hinge(
         positive_class = 1.0 if n_outputs == 1 else float(k)
         for i in range(n_rows):
             sign = 1.0 if target[i] == positive_class else -1.0
-            slack = _positive(1.0 - sign * raw_prediction[k, i])
+            slack = positive(1.0 - sign * raw_prediction[k, i])
             losses[i] += slack * slack
             gradients[k, i] = -2.0 * sign * slack
             hessians[k, i] = 2.0 if slack > 0.0 else 0.0
@@ -346,10 +258,10 @@ def _squared_epsilon_insensitive(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
     losses, gradients, hessians = terms
-    epsilon = parameters[0]
+    (epsilon,) = parameters
     for i in range(len(target)):
         error = raw_prediction[0, i] - target[i]
-        excess = _positive(abs(error) - epsilon)
+        excess = positive(abs(error) - epsilon)
         losses[i] = excess * excess
         gradients[0, i] = -2.0 * excess if error < 0.0 else 2.0 * excess
         hessians[0, i] = 2.0 if excess > 0.0 else 0.0
@@ -357,11 +269,11 @@ def _squared_epsilon_insensitive(
 
 def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
-    lower, upper, width = parameters[0], parameters[1], parameters[2]
+    lower, upper, width = parameters
     inverse_width = 1.0 / width
     for i in range(len(target)):
         error = (raw_prediction[0, i] - target[i]) / width
-        slope = _clip(error, lower, upper)
+        slope = clip(error, lower, upper)
         losses[i] = width * (slope * error - 0.5 * (slope * slope))
         gradients[0, i] = slope
         hessians[0, i] = inverse_width if slope == error else 0.0

@@ -1,16 +1,15 @@
-"""Losses with their derivatives with respect to the raw predictions, and coefficient penalties.
+"""Losses with their derivatives with respect to the raw predictions.
 
 A loss takes raw predictions of shape (n, K) and targets of shape (n,), for n samples and K outputs.
 It does not depend on features, sample weights or penalties. The hessian for one sample is the K x K
-matrix ``diag(d) - u u^T``, where ``u`` is absent for losses with a single output. Penalties never
-apply to the intercept.
+matrix ``diag(d) - u u^T``, where ``u`` is absent for losses with a single output. See the package's
+docstring for how to add a loss.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +22,9 @@ from dask_dml._utils.typing import Array
 MAX_RAW_PREDICTION = 700.0
 # A class with no samples is treated as having this frequency, so that its raw prediction is finite.
 _MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
+
+# A link function maps predictions to raw predictions; see `Loss.inverse_link`.
+Link = Literal["identity", "log", "logit", "vote"]
 
 
 class LossTerms(NamedTuple):
@@ -54,59 +56,12 @@ class LossTerms(NamedTuple):
         """Select samples by index."""
         return type(self)._make(None if part is None else part[rows] for part in self)
 
-    def iterate_pairs(self) -> Iterator[tuple[int, int, Array]]:
-        """Yield each pair of outputs and the sample weights of its Gram matrix; see `add_pair`."""
-        hessian, coupling = self.hessian, self.coupling
-        if hessian is None:
-            return
-        for k, j in output_pairs(hessian.shape[1], coupling is not None):
-            pair_weight = hessian[:, k] if coupling is None else coupling[:, k] * coupling[:, j]
-            yield k, j, pair_weight
-
-
-def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
-    """List the pairs of outputs that each need their own Gram matrix.
-
-    If the outputs are not coupled, each is paired only with itself. See `add_pair` for coupled
-    outputs.
-    """
-    if not is_coupled:
-        return [(k, k) for k in range(n_outputs)]
-    return [(k, j) for k in range(n_outputs) for j in range(k)]
-
-
-def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> None:
-    """Add the Gram matrix of outputs k and j to the full Gram matrix, shape (K, q, K, q).
-
-    The hessian of coupled outputs is ``diag(d) - u u^T`` with ``d = u * sum(u)``, which equals the
-    sum of ``u_k u_j (e_k - e_j)(e_k - e_j)^T`` over all pairs. Summing by pairs avoids
-    cancellation, however confident the predictions are. It also makes the matrix exactly 0 in the
-    direction that shifts all outputs equally.
-    """
-    gram[k, :, k] += pair_gram
-    if k != j:
-        gram[j, :, j] += pair_gram
-        gram[k, :, j] -= pair_gram
-        gram[j, :, k] -= pair_gram
-
-
-def join_outputs(
-    pair_grams: Mapping[tuple[int, int], Array], n_outputs: int, n_terms: int
-) -> Array:
-    """Assemble the full Gram matrix from one matrix per pair of outputs, ordered by output."""
-    if n_outputs == 1:
-        # With a single output, avoid another copy of a potentially large matrix.
-        return np.ascontiguousarray(pair_grams[0, 0][:n_terms, :n_terms])
-    gram = np.zeros((n_outputs, n_terms, n_outputs, n_terms))
-    for (k, j), pair_gram in pair_grams.items():
-        add_pair(gram, k, j, pair_gram[:n_terms, :n_terms])
-    return gram.reshape(n_outputs * n_terms, -1)
-
 
 class Loss:
     """Base class for losses.
 
     - ``n_outputs``: the number K of raw predictions per sample.
+    - ``link``: the name of the link function, which `inverse_link` inverts.
     - ``hessian_bound``: an upper bound on the eigenvalues of the pointwise hessian; inf if they are
       unbounded.
     - ``self_concordance``: the smallest M with ``|D3 f[u, u, v]| <= M |v|_2 D2 f[u, u]``
@@ -114,6 +69,10 @@ class Loss:
       and inf if no such M exists.
     - ``shift_invariant``: whether the loss is unchanged when the same constant is added to all raw
       predictions of a sample.
+    - ``is_coupled``, ``has_width``: whether `LossTerms` has a ``coupling`` and a ``width_column``.
+    - ``family``: the distribution whose likelihood the loss maximises, or None if standard errors
+      are not available.
+    - ``has_dispersion``: whether that distribution has a dispersion that must be estimated.
     """
 
     __slots__ = ()
@@ -122,6 +81,28 @@ class Loss:
     hessian_bound = np.inf
     self_concordance = np.inf
     shift_invariant = False
+    is_coupled = False
+    has_width = False
+    has_dispersion = False
+    link: ClassVar[Link] = "identity"
+    family: ClassVar[str | None] = None
+
+    @property
+    def is_quadratic(self) -> bool:
+        """Whether the hessian is constant."""
+        return self.self_concordance == 0.0
+
+    @property
+    def quantile(self) -> float | None:
+        """The quantile of the target that minimises a loss without curvature, or else None.
+
+        Trees use this quantile of the residuals as a leaf's value, in place of a Newton step.
+        """
+        return None
+
+    def inverse_link(self, raw_prediction: Array) -> Array:
+        """Convert raw predictions (n, K) to predicted targets (n,) or to class probabilities."""
+        return raw_prediction[:, 0]
 
     def best_constant(self, mean: Array) -> Array:
         """Return the raw predictions of the best intercept-only model, shape (K,).
@@ -149,12 +130,14 @@ class LogisticLoss(Loss):
 
     hessian_bound = 0.25
     self_concordance = 1.0
+    link = "logit"
+    family = "binomial"
 
     def best_constant(self, mean: Array) -> Array:
         frequency = np.clip(mean[1:], _MIN_CLASS_FREQUENCY, 1.0 - _MIN_CLASS_FREQUENCY)
         return np.asarray(logit(frequency), dtype=np.float64)
 
-    def probabilities(self, raw_prediction: Array) -> Array:
+    def inverse_link(self, raw_prediction: Array) -> Array:
         """Class probabilities of shape (n, 2)."""
         return np.stack([expit(-raw_prediction[:, 0]), expit(raw_prediction[:, 0])], axis=1)
 
@@ -173,18 +156,52 @@ class MultinomialLoss(Loss):
     # <= sqrt(2) |v|_2.
     self_concordance = 2.0**0.5
     shift_invariant = True
+    is_coupled = True
+    link = "logit"
+    family = "multinomial"
 
     def best_constant(self, mean: Array) -> Array:
         log_frequency = np.log(np.maximum(mean, _MIN_CLASS_FREQUENCY))
         return np.asarray(log_frequency - log_frequency.mean(), dtype=np.float64)
 
-    def probabilities(self, raw_prediction: Array) -> Array:
+    def inverse_link(self, raw_prediction: Array) -> Array:
         """Class probabilities of shape (n, K)."""
         return np.asarray(softmax(raw_prediction, axis=1))
 
     def log_probabilities(self, raw_prediction: Array) -> Array:
         """Log-probabilities of the classes, which stay finite for extreme raw predictions."""
         return np.asarray(log_softmax(raw_prediction, axis=1))
+
+
+@dataclass(frozen=True, slots=True)
+class BrierLoss(Loss):
+    """Half the squared error of the one-hot encoded class, which random forests minimise.
+
+    A raw prediction is the fraction of the votes for one class. With two classes, there is a single
+    output, for the second class.
+    """
+
+    n_outputs: int
+    hessian_bound = 1.0
+    self_concordance = 0.0
+    link = "vote"
+
+    def best_constant(self, mean: Array) -> Array:
+        return mean[-self.n_outputs :]
+
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        classes = np.arange(self.n_outputs) if self.n_outputs > 1 else np.ones(1, np.intp)
+        residual = (raw_prediction.T - (target == classes[:, None])).T
+        loss = 0.5 * np.square(residual).sum(axis=1)
+        return LossTerms(loss, residual, np.ones_like(residual) if order == 2 else None, None)
+
+    def inverse_link(self, raw_prediction: Array) -> Array:
+        """Class probabilities of shape (n, 2) or (n, K)."""
+        fractions = np.clip(raw_prediction, 0.0, 1.0)
+        if self.n_outputs == 1:
+            return np.hstack([1.0 - fractions, fractions])
+        fractions = np.maximum(fractions, 1e-300)  # This avoids 0 / 0 if no class has a vote.
+        return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))
 
 
 class DevianceLoss(Loss):
@@ -202,6 +219,13 @@ class DevianceLoss(Loss):
     @property
     def self_concordance(self) -> float:  # type: ignore[override]
         return max(2.0 - self.power, self.power - 1.0)
+
+    @property
+    def link(self) -> Link:  # type: ignore[override]
+        return "log" if self.is_log else "identity"
+
+    def inverse_link(self, raw_prediction: Array) -> Array:
+        return np.asarray(np.exp(raw_prediction[:, 0])) if self.is_log else raw_prediction[:, 0]
 
     def best_constant(self, mean: Array) -> Array:
         return np.log(mean) if self.is_log else mean
@@ -235,6 +259,8 @@ class SquaredLoss(DevianceLoss):
     is_log = False
     hessian_bound = 1.0
     self_concordance = 0.0
+    family = "gaussian"
+    has_dispersion = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +268,7 @@ class PoissonLoss(DevianceLoss):
     """Half the unit deviance of the Poisson distribution, ``exp(z) - y z + y log(y) - y``."""
 
     power = 1.0
+    family = "poisson"
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,6 +276,8 @@ class GammaLoss(DevianceLoss):
     """Half the unit deviance of the gamma distribution, ``z + y exp(-z) - log(y) - 1``."""
 
     power = 2.0
+    family = "gamma"
+    has_dispersion = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +289,11 @@ class TweedieLoss(DevianceLoss):
     """
 
     power: float
+    has_dispersion = True
+
+    @property
+    def family(self) -> str:  # type: ignore[override]
+        return f"tweedie of power {self.power:g}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +364,7 @@ class HuberLoss(Loss):
     upper: float
     # The width must be positive. `Request.theta` ends with a placeholder coefficient of 0 for it.
     width: float = 1.0
+    has_width = True
 
     @property
     def hessian_bound(self) -> float:  # type: ignore[override]
@@ -347,8 +382,7 @@ class PinballLoss(Loss):
     upper: float
 
     @property
-    def level(self) -> float:
-        """The quantile that minimises this loss, between 0 and 1."""
+    def quantile(self) -> float:
         return self.lower / (self.lower - self.upper)
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
@@ -357,41 +391,21 @@ class PinballLoss(Loss):
         return LossTerms((slope * error)[:, 0], slope, np.ones_like(slope), None)
 
 
-@dataclass(frozen=True, slots=True)
-class ElasticNetPenalty:
-    """Elastic-net penalty: ``strength / 2 * sum(w^2) + absolute * sum(|w|)``."""
-
-    strength: float
-    absolute: float
-    is_positive: bool = False  # whether coefficients are constrained to be non-negative
-
-    def __post_init__(self) -> None:
-        for name in ("strength", "absolute"):
-            value = getattr(self, name)
-            if not (np.isfinite(value) and value >= 0.0):
-                raise ValueError(
-                    f"{type(self).__name__}({name}=...) must be a finite number >= 0, got {value!r}"
-                )
-
-    @property
-    def is_smooth(self) -> bool:
-        """Whether the penalty is differentiable everywhere."""
-        return self.absolute == 0.0 and not self.is_positive
-
-    def value(self, coefficients: Array) -> float:
-        """Compute the penalty for a coefficient array of any shape."""
-        flat = coefficients.ravel()
-        # The squared norm may overflow, so it is skipped when there is no L2 term.
-        square = float(flat @ flat) if self.strength else 0.0
-        return 0.5 * self.strength * square + self.absolute * float(np.abs(flat).sum())
-
-    def gradient(self, coefficients: Array) -> Array:
-        """Compute the gradient of the L2 term, with the same shape as the coefficients."""
-        return self.strength * coefficients
+def make_log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
+    """Return the log loss, which has one output per class only if there are more than two."""
+    return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
 
 
-@dataclass(frozen=True, slots=True)
-class L2Penalty(ElasticNetPenalty):
-    """Ridge penalty ``strength / 2 * sum(w^2)``. A strength of 0 means no penalty."""
+RegressionLossName = Literal["squared_error", "absolute_error", "poisson", "gamma", "quantile"]
 
-    absolute: float = 0.0
+
+def make_regression_loss(name: RegressionLossName, quantile: float) -> Loss:
+    """Return the loss that scikit-learn calls `name`. Only the quantile loss uses `quantile`."""
+    losses: dict[RegressionLossName, Loss] = {
+        "squared_error": SquaredLoss(),
+        "absolute_error": PinballLoss(-1.0, 1.0),
+        "poisson": PoissonLoss(),
+        "gamma": GammaLoss(),
+        "quantile": PinballLoss(-quantile, 1.0 - quantile),
+    }
+    return losses[name]

@@ -30,6 +30,7 @@ from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
 from dask_dml._engine.query import Block
+from dask_dml._loss.losses import Link, Loss
 from dask_dml._utils.param_validation import (
     BinCount,
     Count,
@@ -44,7 +45,7 @@ from dask_dml.ensemble._binning import Binner, SampledRows, SampleRows, bin_sour
 from dask_dml.ensemble._booster import EnsembleSolver, EnsembleState
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._onnx import write_onnx
-from dask_dml.ensemble._predictor import Ensemble, Link, Trees, apply_link
+from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
     compute_feature_importances,
@@ -106,10 +107,14 @@ class TreeEstimator(RunParameters, Estimator):
     _fitted_numbers = tuple[str, ...](("n_iter", "n_passes"))
     _max_iter_name: ClassVar[str] = "max_iter"  # parameter that sets the number of iterations
 
+    def _get_loss(self) -> Loss:
+        """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
+        raise NotImplementedError
+
     @property
     def _link(self) -> Link:
-        """The link that converts raw predictions to predictions."""
-        return "identity"
+        """The link function, which determines the unit of raw predictions and SHAP values."""
+        return self._get_loss().link
 
     @property
     def feature_importances_(self) -> Array:
@@ -359,7 +364,7 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
         """Return the function that maps raw predictions (n, K) to predictions, and its dtype."""
-        return partial(apply_link, self._link), np.float64
+        return self._get_loss().inverse_link, np.float64
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Score the predictions for X against the true target.
@@ -410,10 +415,10 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
     def _probabilities(self) -> tuple[Callable[[Array], Any], Any, int]:
         """Return the function that maps raw predictions to probabilities, its dtype, and K."""
         n_classes = len(self.classes_)
-        return partial(_predict_probabilities, self._link, n_classes), np.float64, n_classes
+        return partial(_predict_probabilities, self._get_loss(), n_classes), np.float64, n_classes
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
-        return partial(_predict_labels, self._link, self.classes_), self.classes_.dtype
+        return partial(_predict_labels, self._get_loss(), self.classes_), self.classes_.dtype
 
     def _encode(self, summary: DataSummary) -> tuple[TargetEncoder, Array]:
         weighted, encoder = self._encode_target(summary)
@@ -455,14 +460,14 @@ def _apply(function: Callable[[Array], Any], ensemble: Ensemble, X: Any) -> NDAr
     return np.asarray(function(ensemble.raw_predict(X)))
 
 
-def _predict_probabilities(link: Link, n_classes: int, raw_predictions: Array) -> Array:
+def _predict_probabilities(loss: Loss, n_classes: int, raw_predictions: Array) -> Array:
     return (
-        apply_link(link, raw_predictions) if n_classes > 1 else np.ones((len(raw_predictions), 1))
+        loss.inverse_link(raw_predictions) if n_classes > 1 else np.ones((len(raw_predictions), 1))
     )
 
 
-def _predict_labels(link: Link, classes: NDArray[Any], raw_predictions: Array) -> NDArray[Any]:
-    return np.asarray(classes[apply_link(link, raw_predictions).argmax(axis=1)])
+def _predict_labels(loss: Loss, classes: NDArray[Any], raw_predictions: Array) -> NDArray[Any]:
+    return np.asarray(classes[loss.inverse_link(raw_predictions).argmax(axis=1)])
 
 
 def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: Any) -> Array:

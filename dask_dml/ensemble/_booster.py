@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from dask_dml._engine.data_summary import TargetEncoder
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.solver import Solver, State, check_convergence
-from dask_dml._loss.losses import PinballLoss
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import (
@@ -69,9 +68,7 @@ class EnsembleSolver(Solver[EnsembleState]):
         n_trees = self.objective.n_parallel_trees * len(self.objective.baseline)
         n_bins = int(self.parameters.offsets[-1])
         self._pools = [HistogramPool(n_bins, self.helpers) for _ in range(n_trees)]
-        loss = self.objective.loss
-        # The pinball loss has no hessian, so leaf values are set to this quantile of the residuals.
-        self._level = loss.level if isinstance(loss, PinballLoss) else None
+        self._quantile = self.objective.loss.quantile
         # The most recent batch of trees, in the form that blocks use to update their predictions.
         self._last: tuple[GrownTree, ...] = ()
 
@@ -81,7 +78,7 @@ class EnsembleSolver(Solver[EnsembleState]):
             trees=self.initial_trees,
             curve=self.initial_curve[:n_iter],  # The last iteration's loss will be recomputed.
             baseline=self.objective.baseline,
-            has_baseline=self._level is None or n_iter > 0,
+            has_baseline=self._quantile is None or n_iter > 0,
             n_iter=n_iter,
             is_between=True,
         )
@@ -147,8 +144,8 @@ class EnsembleSolver(Solver[EnsembleState]):
         state = replace(state, growers=growers, is_between=True)
         if not all(grower.is_complete for grower in growers):
             return state
-        if self._level is not None:
-            return replace(state, search=QuantileSearch(self._level, growers[0].leaves))
+        if self._quantile is not None:
+            return replace(state, search=QuantileSearch(self._quantile, growers[0].leaves))
         return self._finish_trees(state, growers)
 
     def _narrow(
@@ -180,8 +177,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     def _end_round(self, state: EnsembleState, loss_sums: LossSums) -> EnsembleState:
         """Record the losses after the latest trees, and decide whether to stop."""
         if not state.has_baseline:
-            assert self._level is not None
-            return replace(state, loss_sums=loss_sums, search=QuantileSearch(self._level, (0,)))
+            assert self._quantile is not None
+            return replace(state, loss_sums=loss_sums, search=QuantileSearch(self._quantile, (0,)))
         n_iter = len(state.trees) // len(state.baseline)
         # After resuming from a checkpoint, the latest losses are recomputed and replace the old.
         is_new, is_known = n_iter > state.n_iter, n_iter == state.n_iter and state.value < np.inf

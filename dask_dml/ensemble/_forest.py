@@ -14,7 +14,7 @@ from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._loss.losses import SquaredLoss
+from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
     Count,
     Fraction,
@@ -29,7 +29,7 @@ from dask_dml.ensemble._block_state import InitBlockState, LossSums, Objective, 
 from dask_dml.ensemble._booster import EnsembleSolver
 from dask_dml.ensemble._grower import GrownTree
 from dask_dml.ensemble._kernels.scores import store_gradients
-from dask_dml.ensemble._predictor import Ensemble, Link, Trees, apply_link
+from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.errors import IncompatibleError
 
 # A sample is drawn at most this many times per tree. Fewer than 1 in 100,000 would be drawn more.
@@ -80,7 +80,7 @@ class ForestBlockState(TreeBlockState):
         if target.dtype == np.int32:  # For classification, we report the zero-one loss.
             classes = np.arange(len(baseline)) if len(baseline) > 1 else np.arange(1, 2)
             gradient = baseline - (target == classes[:, None])
-            loss = apply_link("share", oob_predictions.T).argmax(axis=1) != target
+            loss = objective.loss.inverse_link(oob_predictions.T).argmax(axis=1) != target
         else:
             gradient, loss = baseline - target, np.square(oob_predictions[0] - target)
         w = np.ones(len(target)) if weight is None else weight
@@ -174,10 +174,10 @@ class BaseForest(TreeEstimator):
         self, summary: DataSummary, initial: Ensemble, seed: int, helpers: HelperThreads
     ) -> EnsembleSolver:
         encoder, mean = self._encode(summary)
-        baseline, pure_value = round_mantissa(mean), math.inf
+        loss = self._get_loss()
+        baseline, pure_value = round_mantissa(loss.best_constant(mean)), math.inf
         if is_classifier(self):
-            n_outputs = len(mean) if len(mean) > 2 else 1
-            baseline, pure_value = np.full(n_outputs, _CLASS_BASELINE), _CLASS_BASELINE
+            baseline, pure_value = np.full(loss.n_outputs, _CLASS_BASELINE), _CLASS_BASELINE
         binner, trees = initial.binner, initial.trees
         if len(trees):
             baseline = initial.baseline
@@ -201,9 +201,7 @@ class BaseForest(TreeEstimator):
             pure_value=pure_value,
         )
         return EnsembleSolver(
-            Objective(
-                SquaredLoss(), baseline, binner.n_narrow, draw_fractions, seed, n_parallel_trees
-            ),
+            Objective(loss, baseline, binner.n_narrow, draw_fractions, seed, n_parallel_trees),
             parameters,
             encoder,
             InitBlockState(ForestBlockState, summary.row_chunks, 0.0, seed),
@@ -274,9 +272,9 @@ class RandomForestClassifier(BaseForest, TreeClassifier):
         check_is_fitted(self)
         return len(self.classes_)
 
-    @property
-    def _link(self) -> Link:
-        return "share"
+    def _get_loss(self) -> Loss:
+        n_classes = len(self.classes_)
+        return BrierLoss(n_classes if n_classes > 2 else 1)
 
     def predict_log_proba(self, X: Any) -> Any:
         """Predict class log-probabilities, shape (n, K)."""
@@ -307,3 +305,6 @@ class RandomForestRegressor(BaseForest, TreeRegressor):
     """
 
     criterion: Literal["squared_error"] = "squared_error"
+
+    def _get_loss(self) -> Loss:
+        return SquaredLoss()

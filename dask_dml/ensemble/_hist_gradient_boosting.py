@@ -19,12 +19,10 @@ from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetE
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
     DevianceLoss,
-    GammaLoss,
-    LogisticLoss,
-    MultinomialLoss,
-    PinballLoss,
-    PoissonLoss,
-    SquaredLoss,
+    Loss,
+    RegressionLossName,
+    make_log_loss,
+    make_regression_loss,
 )
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.param_validation import (
@@ -43,7 +41,7 @@ from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._binning import Binner, bin_source
 from dask_dml.ensemble._block_state import InitBlockState, Objective, TreeBlockState
 from dask_dml.ensemble._booster import EnsembleSolver
-from dask_dml.ensemble._predictor import Ensemble, Link
+from dask_dml.ensemble._predictor import Ensemble
 from dask_dml.errors import DataError, IncompatibleError
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
@@ -197,7 +195,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             seed,
             has_column_major_copy=n_rows * binner.width <= _MAX_COPY_BYTES,
         )
-        max_step = math.inf if self._link == "identity" else _MAX_STEP
+        max_step = math.inf if loss.link == "identity" else _MAX_STEP
         parameters = self._tree_parameters(
             binner,
             loss.n_outputs,
@@ -287,10 +285,6 @@ class BaseHistGradientBoosting(TreeEstimator):
         for i in range(self.n_iter_):
             yield stages[:, i * width : (i + 1) * width] if width else stages[:, i]
 
-    def _get_loss(self) -> Any:
-        """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
-        raise NotImplementedError
-
 
 def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
     """Return the fraction for which `count_draws` yields the requested validation set size.
@@ -345,13 +339,8 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
     _has_log_odds = True
 
-    @property
-    def _link(self) -> Link:
-        return "logit"
-
-    def _get_loss(self) -> Any:
-        n_classes = len(self.classes_)
-        return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
+    def _get_loss(self) -> Loss:
+        return make_log_loss(len(self.classes_))
 
     def decision_function(self, X: Any) -> Any:
         """Return the raw predictions, of shape (n,), or (n, K) for K > 2 classes."""
@@ -399,9 +388,7 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
     [1.0, 3.0]
     """
 
-    loss: Literal["squared_error", "absolute_error", "poisson", "gamma", "quantile"] = field(
-        default="squared_error", kw_only=False
-    )
+    loss: RegressionLossName = field(default="squared_error", kw_only=False)
     quantile: OpenFraction | None = None
 
     def _check_arguments(self) -> None:
@@ -412,23 +399,11 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
                 "quantile is None: set quantile=0.5 for the median"
             )
 
-    def _get_loss(self) -> Any:
-        if self.loss == "quantile":
-            level = float(self.quantile or 0.0)
-            return PinballLoss(-level, 1.0 - level)
-        return {
-            "squared_error": SquaredLoss(),
-            "absolute_error": PinballLoss(-1.0, 1.0),
-            "poisson": PoissonLoss(),
-            "gamma": GammaLoss(),
-        }[self.loss]
+    def _get_loss(self) -> Loss:
+        return make_regression_loss(self.loss, float(self.quantile or 0.0))
 
     def _check_target(self, summary: DataSummary) -> None:
         super()._check_target(summary)
         loss = self._get_loss()
         if isinstance(loss, DevianceLoss) and loss.is_log:
             summary.check_mean_target(f"{type(self).__name__}(loss={self.loss!r})", loss.power)
-
-    @property
-    def _link(self) -> Link:
-        return "log" if self.loss in ("poisson", "gamma") else "identity"

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._loss.losses import Link
 from dask_dml.ensemble._binning import Binner
-from dask_dml.ensemble._predictor import Ensemble, Link, Trees
+from dask_dml.ensemble._predictor import Ensemble, Trees
 
 _TREES = "ai.onnx.ml"
 # We target the oldest versions with the operators we need, so older runtimes can load the file.

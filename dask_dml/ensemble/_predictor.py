@@ -6,11 +6,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import expit, softmax
 
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
@@ -18,10 +17,6 @@ from dask_dml.ensemble._binning import Binner
 
 # Samples are predicted in batches of this size, so that their values and bins stay in the cache.
 _PIECE_ROWS = 4096
-
-# How raw predictions are converted to predictions: unchanged ("identity"), with `exp` ("log"), with
-# the sigmoid or softmax ("logit"), or by normalising the vote fractions of a forest ("share").
-Link = Literal["identity", "log", "logit", "share"]
 
 
 @dataclass(frozen=True)
@@ -132,20 +127,3 @@ class Ensemble:
         with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
             pieces += pool.map(predict_batch, others)
         return np.concatenate(pieces, axis=1).T
-
-
-def apply_link(link: Link, raw_predictions: Array) -> Array:
-    """Convert raw predictions (n, K) to expected values (n,) or to class probabilities."""
-    if link == "identity":
-        return raw_predictions[:, 0]
-    if link == "log":
-        return np.asarray(np.exp(raw_predictions[:, 0]))
-    if link == "logit":
-        if raw_predictions.shape[1] == 1:
-            return np.hstack([expit(-raw_predictions), expit(raw_predictions)])
-        return np.asarray(softmax(raw_predictions, axis=1))
-    fractions = np.clip(raw_predictions, 0.0, 1.0)
-    if raw_predictions.shape[1] == 1:
-        return np.hstack([1.0 - fractions, fractions])
-    fractions = np.maximum(fractions, 1e-300)  # This avoids 0 / 0 if no class has a vote.
-    return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))

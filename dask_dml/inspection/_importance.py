@@ -49,7 +49,7 @@ _UNITS = {
     "identity": "prediction",
     "log": "logarithm of the prediction",
     "logit": "log-odds",
-    "share": "fraction of the votes",
+    "vote": "fraction of the votes",
 }
 _WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _DAY = np.timedelta64(1, "D")

@@ -13,13 +13,13 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
-from dask_dml._loss.losses import L2Penalty
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run
 from dask_dml.errors import FitError, IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
 from dask_dml.linear_model._fit import is_worth_solving, solve_sample
 from dask_dml.linear_model._objective import folds
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton

@@ -13,7 +13,6 @@ from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
-from dask_dml._loss.losses import ElasticNetPenalty, L2Penalty
 from dask_dml._utils.param_validation import (
     AtLeastOne,
     Finite,
@@ -24,7 +23,6 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
-from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import (
     LinearClassifier,
@@ -32,8 +30,9 @@ from dask_dml.linear_model._base import (
     LinearRegressor,
     SolverParameters,
 )
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._predict import Finish, squeeze_outputs
+from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.first_order import LBFGS
 from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
@@ -85,14 +84,14 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         return losses.GammaLoss() if power == 2.0 else losses.TweedieLoss(power)
 
     def _has_gap_bound(self) -> bool:
-        return not isinstance(self._deviance(), losses.GeneralTweedieLoss)
+        return bool(self._deviance().self_concordance < np.inf)
 
     def _strength(self, summary: DataSummary) -> float:
         return float(self.alpha)
 
     def _formulate(self, summary: DataSummary) -> Problem:
         loss, penalty = self._deviance(), L2Penalty(self._strength(summary))
-        if not isinstance(loss, losses.SquaredLoss):
+        if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
         return Problem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
@@ -109,7 +108,7 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         return tags
 
     def _prediction(self) -> tuple[Finish, Any]:
-        return (_inverse_log_link if self._is_log else squeeze_outputs), np.float64
+        return self._deviance().inverse_link, np.float64
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         return self._explained_deviance(X, y, weight, self._deviance().half_deviance)
@@ -126,10 +125,6 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
         mean = mean_of_rows(half_deviances, None, self._pin_to_parties(X))
         return 2.0 * len(half_deviances) * self._compute_score(X, mean)
-
-
-def _inverse_log_link(raw_prediction: Array) -> Array:
-    return np.asarray(np.exp(raw_prediction[:, 0]))
 
 
 @with_parameters

@@ -17,11 +17,10 @@ from numpy.typing import NDArray
 from scipy import linalg
 from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
-from dask_dml._loss.losses import GammaLoss, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model._objective.queries import Likelihood, has_free_scale
+from dask_dml.linear_model._objective.queries import Likelihood
 
 INTERCEPT = "(Intercept)"
 
@@ -38,13 +37,6 @@ _CONSTANT = 1e-22
 _SUM_RTOL = 1e-9
 # Rounding the estimates is allowed to increase the deviance by at most this fraction.
 _MAX_DEVIANCE_ERROR = 1e-4
-_FAMILIES: dict[type, str] = {
-    LogisticLoss: "binomial, logit link",
-    MultinomialLoss: "multinomial, logit link",
-    SquaredLoss: "gaussian, identity link",
-    PoissonLoss: "poisson, log link",
-    GammaLoss: "gamma, log link",
-}
 _STARS = ((0.001, "***"), (0.01, "**"), (0.05, "*"), (0.1, "."))
 
 
@@ -181,7 +173,7 @@ def compute_inference_summary(
     _check_precision(likelihood, estimate, columns)
     loss, n = likelihood.loss, likelihood.weight
     rank = int(np.isfinite(estimate).sum())
-    df, is_free, dispersion = n - rank, has_free_scale(loss), 1.0
+    df, is_free, dispersion = n - rank, loss.has_dispersion, 1.0
     if is_free:
         dispersion = likelihood.pearson / df if df > 0.0 else np.nan
     covariance = dispersion * inverse
@@ -209,7 +201,7 @@ def compute_inference_summary(
     log_likelihood, n_parameters = _log_likelihood(likelihood, rank)
     return Summary(
         model,
-        _FAMILIES.get(type(loss)) or f"tweedie of power {getattr(loss, 'power', 0.0):g}, log link",
+        f"{loss.family}, {loss.link} link",
         table,
         pd.DataFrame(covariance, index=names, columns=names),
         level,
@@ -366,11 +358,11 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
 def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
     """Return the log-likelihood and the number of estimated parameters."""
     loss, n, total = likelihood.loss, likelihood.weight, likelihood.loss_sum
-    if isinstance(loss, SquaredLoss):
+    if loss.family == "gaussian":
         if total <= 0.0:
             return np.inf, rank + 1
         return -0.5 * n * float(np.log(2.0 * np.pi * 2.0 * total / n) + 1.0), rank + 1
-    if isinstance(loss, GammaLoss):
+    if loss.family == "gamma":
         # R estimates the shape of the gamma distribution from the deviance.
         shape = n / (2.0 * total) if total > 0.0 else np.inf
         each = shape * np.log(shape) - gammaln(shape) - shape

@@ -15,7 +15,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
-from dask_dml._loss.losses import ElasticNetPenalty, SquaredLoss
+from dask_dml._loss.losses import SquaredLoss
 from dask_dml._utils.param_validation import (
     Fraction,
     NotNegative,
@@ -36,6 +36,7 @@ from dask_dml.linear_model._cross_validation import (
     read_penalties,
 )
 from dask_dml.linear_model._objective import folds
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton

@@ -12,7 +12,7 @@ import numpy as np
 from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
-from dask_dml._loss.losses import ElasticNetPenalty, LogisticLoss, MultinomialLoss
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
 from dask_dml._utils.param_validation import Fraction, PositiveOrInf, no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import ask
@@ -25,6 +25,7 @@ from dask_dml.linear_model._cross_validation import (
     read_penalties,
 )
 from dask_dml.linear_model._objective import folds
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Outcome
@@ -34,16 +35,12 @@ from dask_dml.linear_model._solvers.protocol import SolverState
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
 
 
-def _log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
-    return LogisticLoss() if n_classes == 2 else MultinomialLoss(n_classes)
-
-
 class LogisticClassifier(LinearClassifier):
     """Base class for `LogisticRegression` and `LogisticRegressionCV`."""
 
     def _problem(self, C: float, l1_ratio: float, summary: DataSummary) -> Problem:
         """Build the problem for one penalty; `summary` already includes the class weights."""
-        loss, factor = _log_loss(len(summary.classes)), float(C)
+        loss, factor = make_log_loss(len(summary.classes)), float(C)
         penalty = ElasticNetPenalty(1.0 - l1_ratio, l1_ratio)
         if factor == np.inf:
             factor, penalty = 1.0, ElasticNetPenalty(0.0, 0.0)
@@ -53,7 +50,7 @@ class LogisticClassifier(LinearClassifier):
 
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n_samples, n_classes), ordered as in `classes_`."""
-        return self._map_raw_predictions(X, self._loss().probabilities, np.float64)
+        return self._map_raw_predictions(X, self._loss().inverse_link, np.float64)
 
     def predict_log_proba(self, X: Any) -> Any:
         """Predict class log-probabilities, shape (n_samples, n_classes)."""
@@ -61,7 +58,7 @@ class LogisticClassifier(LinearClassifier):
 
     def _loss(self) -> LogisticLoss | MultinomialLoss:
         self._check_whole("predict alone")
-        return _log_loss(len(self.classes_))
+        return make_log_loss(len(self.classes_))
 
 
 @with_parameters

@@ -15,10 +15,11 @@ from dask_dml._engine.data_summary import DataSummaryQuery, TargetEncoder, summa
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum
-from dask_dml._loss.losses import L2Penalty, LogisticLoss, SquaredLoss
+from dask_dml._loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.errors import DataError, FitError
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, consecutive_folds
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._solvers.minimize import minimise

@@ -13,7 +13,7 @@ import dask_dml as dml
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.query import RoundResult, TreeSum
-from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._fit import (
@@ -23,6 +23,7 @@ from dask_dml.linear_model._fit import (
     solve_sample,
 )
 from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 

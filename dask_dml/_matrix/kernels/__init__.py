@@ -7,10 +7,15 @@ own polynomial approximations. The sub-block sizes are part of the summation ord
 changes the last bits of fitted models.
 
 - `simd`: a SIMD vector type of eight float64 values;
+- `elementary`: exponentials and logarithms;
 - `products`: matrix products, compiled or through BLAS;
 - `moments`: moments, minima and maxima of columns;
 - `sparse`, `codes`: sums over CSR rows, and over rows of numeric values and category codes;
 - `jit`: compilation, with a disk cache keyed by a hash of the sources.
+
+Kernels take related values as records with named fields; see `jit.record` and `jit.record_dtype`.
+A kernel reads the arrays of a record into local variables before its loops, because numba may
+update a reference count on each access.
 
 Import these modules lazily, inside functions: numba is slow to import, and only the processes that
 evaluate blocks need it.

@@ -3,5 +3,5 @@
 - `sums`: loss, gradient and Gram matrix of dense rows, or of a block of their columns;
 - `steps`: the inner loop of stochastic gradient descent.
 
-The compiled losses are in `_loss.kernels`, whose docstring explains how to add one.
+The losses are in `_loss`, whose docstring explains how to add one.
 """

@@ -17,7 +17,7 @@ from typing import Any, get_type_hints
 import numpy as np
 from numba import types
 
-from dask_dml._loss.kernels import _exp, _log, _twice_artanh
+from dask_dml._matrix.kernels.elementary import exp, log, twice_artanh
 from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.simd import (
     LANES,
@@ -66,11 +66,11 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
     """Return a row's loss and its derivative. For the classification losses, y is -1 or 1."""
     if kind == LOG:
         margin = y * score
-        tail = _exp(-abs(margin))
+        tail = exp(-abs(margin))
         # A single division yields both reciprocals, as in `_loss.kernels`.
         one, two = 1.0 + tail, 2.0 + tail
         inverse = 1.0 / (one * two)
-        loss, near = _twice_artanh(tail * (one * inverse)), two * inverse
+        loss, near = twice_artanh(tail * (one * inverse)), two * inverse
         return (loss, -y * (tail * near)) if margin >= 0.0 else (loss - margin, -y * near)
     if kind == HINGE:
         shortfall = width - y * score
@@ -197,7 +197,7 @@ def _run_steps(
         if rule.schedule == OPTIMAL:
             eta = 1.0 / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
         elif rule.schedule == INVERSE:
-            eta = rule.eta * _exp(-rule.power * _log(clock))
+            eta = rule.eta * exp(-rule.power * log(clock))
         if rule.schedule < PASSIVE:
             # Blocks that run in parallel need larger steps to make as much progress as they would
             # one after another. Averaging over the blocks cancels the extra noise.

@@ -30,7 +30,6 @@ from numba import types
 from numpy.typing import NDArray
 
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
-from dask_dml._loss.losses import join_outputs, output_pairs
 from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
 from dask_dml._matrix.kernels.moments import dense_pieces
 from dask_dml._matrix.kernels.products import add_tile
@@ -46,6 +45,7 @@ from dask_dml._matrix.kernels.simd import (
     totals,
 )
 from dask_dml._utils.typing import Array
+from dask_dml.linear_model._objective.output_pairs import join_outputs, output_pairs
 
 _SCRATCH_BYTES = 128 * 1024
 _MAX_ROWS = 256

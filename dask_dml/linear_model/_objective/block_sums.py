@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.query import SumRecord
-from dask_dml._loss.losses import HuberLoss, LossTerms, add_pair, join_outputs
+from dask_dml._loss.losses import LossTerms
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     BlockMatrix,
@@ -33,6 +33,7 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._utils.typing import Array
+from dask_dml.linear_model._objective.output_pairs import add_pair, iterate_pairs, join_outputs
 
 if TYPE_CHECKING:
     from dask_dml.linear_model._objective.request import Request
@@ -165,7 +166,7 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
 
     X, target, weight, _ = block
     rows, (n_rows, n_columns) = implicit_rows(X), X.shape
-    has_width = isinstance(request.loss, HuberLoss)
+    has_width = request.loss.has_width
     theta = request.theta[:, :-1] if has_width else request.theta
     n_outputs, n_terms = theta.shape
     shift, center = split_center(rows, request.center)
@@ -176,7 +177,7 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     gradient = np.zeros((n_columns + 1, n_outputs))
     # Evaluating the loss on zero rows reveals which pairs of outputs need a Gram matrix.
     empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
-    grams = {(k, j): rows.start_gram() for k, j, _ in empty_terms.iterate_pairs()}
+    grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
     # These accumulate the terms for `LossTerms.width_column`: its Gram entries with the other
     # columns (`across`) and with itself (`square`), and its gradient entry (`slope`).
     across, square, slope = np.zeros((n_columns + 1, 1)), 0.0, 0.0
@@ -186,7 +187,7 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
             terms = terms.apply_weight(weight[span])
         loss_sum += _sum_in_order(terms.loss)
         part.add_gradient(shift, np.ascontiguousarray(terms.gradient), gradient)
-        for k, j, pair_weight in terms.iterate_pairs():
+        for k, j, pair_weight in iterate_pairs(terms):
             part.add_gram(shift, np.ascontiguousarray(pair_weight), grams[k, j])
         if terms.width_column is not None:
             slope += _sum_in_order(terms.gradient[:, 0] * terms.width_column)
@@ -252,7 +253,7 @@ def sum_by_blas(
                     generator, request.gram_share, terms.hessian, terms.coupling
                 )
                 design, terms = design[drawn], terms.take(drawn).apply_weight(factors)
-            for k, j, pair_weight in terms.iterate_pairs():
+            for k, j, pair_weight in iterate_pairs(terms):
                 scaled = design if is_in_place else scratch[: len(design)]
                 np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
                 if n_outputs == 1:

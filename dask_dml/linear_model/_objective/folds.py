@@ -33,7 +33,7 @@ from dask_dml._engine.data_summary import (
     aligned_weight,
 )
 from dask_dml._engine.query import Block, Step, SumRecord
-from dask_dml._loss.losses import LogisticLoss, LossTerms, MultinomialLoss
+from dask_dml._loss.losses import LossTerms, make_log_loss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
@@ -366,7 +366,7 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
     from dask_dml._loss.kernels import make_loss_evaluator
 
     n_models, n_outputs = raw_prediction.shape[1:]
-    loss = LogisticLoss() if n_outputs == 1 else MultinomialLoss(n_outputs)
+    loss = make_log_loss(max(n_outputs, 2))
     return make_loss_evaluator(loss)(
         raw_prediction.reshape(-1, n_outputs), np.repeat(target, n_models), 1
     )

@@ -20,9 +20,10 @@ from numpy.typing import NDArray
 from scipy.linalg import helmert
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._loss.losses import ElasticNetPenalty, HuberLoss, Loss
+from dask_dml._loss.losses import HuberLoss, Loss
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.request import Ask, Preconditioner, Request
 
 

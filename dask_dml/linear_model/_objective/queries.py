@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,12 +30,10 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, ShardResult, SumRecord, values_of
 from dask_dml._loss.losses import (
-    GammaLoss,
+    DevianceLoss,
     Loss,
     LossTerms,
-    PoissonLoss,
     SquaredLoss,
-    TweedieLoss,
 )
 from dask_dml._matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._matrix.sampling import sample_rows
@@ -380,9 +378,9 @@ class ExpectedHessian(Loss):
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         terms = _terms(self.loss, raw_prediction, target, order)
-        if not isinstance(self.loss, GammaLoss | TweedieLoss):
+        if not self.loss.has_dispersion:
             return terms
-        power = self.loss.power
+        power = cast("DevianceLoss", self.loss).power
         mean = np.exp(
             np.clip(raw_prediction, -_MAX_INFERENCE_RAW_PREDICTION, _MAX_INFERENCE_RAW_PREDICTION)
         )
@@ -401,7 +399,7 @@ class LikelihoodConstant(Loss):
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         terms = _terms(self.loss, raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
-        if isinstance(self.loss, PoissonLoss):
+        if self.loss.family == "poisson":
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
         else:
             constant = -np.log(np.where(y > 0.0, y, 1.0))
@@ -412,8 +410,3 @@ def _terms(loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order
     from dask_dml._loss.kernels import make_loss_evaluator
 
     return make_loss_evaluator(loss)(raw_prediction, target, order)
-
-
-def has_free_scale(loss: Loss) -> bool:
-    """Whether the loss has a dispersion parameter that is estimated from the data."""
-    return isinstance(loss, SquaredLoss | GammaLoss | TweedieLoss)

@@ -31,14 +31,6 @@ from dask_dml._engine.solver import (
     State,
     check_convergence,
 )
-from dask_dml._loss.losses import (
-    GammaLoss,
-    LogisticLoss,
-    MultinomialLoss,
-    PoissonLoss,
-    SquaredLoss,
-    TweedieLoss,
-)
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics
@@ -261,7 +253,6 @@ _NOTABLE = 1e-14
 # Divergence is tested at a point this many times as far out as the result of the fit.
 _FAR = 100.0
 _MAX_COORDINATES = 2000  # the information matrix is d x d, which takes 32 MB at this size
-_LOSSES = (LogisticLoss, MultinomialLoss, SquaredLoss, PoissonLoss, GammaLoss, TweedieLoss)
 
 
 def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
@@ -385,19 +376,19 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
     if (
         not is_unpenalised
         or state.reason != CONVERGED
-        or not isinstance(loss, _LOSSES)
+        or loss.family is None
         or problem.n_coordinates > _MAX_COORDINATES
     ):
         return outcome
     sums: tuple[Any, ...]
-    if isinstance(loss, SquaredLoss):
+    if loss.is_quadratic:
         passes, sums = _sum_squares(executor, outcome)
     else:
         here = _sum_terms(executor, problem, state.point, ExpectedHessian(loss), 2)
         n_outputs, n_terms, width = loss.n_outputs, problem.n_terms, here.gradient.shape[1]
         tiles = cast("Array", here.gram).reshape(n_outputs, width, n_outputs, width)
         information = tiles[:, :n_terms, :, :n_terms].reshape((n_outputs * n_terms,) * 2)
-        if isinstance(loss, LogisticLoss | MultinomialLoss):
+        if loss.link == "logit":
             class_fractions = problem.summary.class_weight / problem.summary.weight
             entropy = (
                 -xlogy(class_fractions, class_fractions).sum()
@@ -408,7 +399,7 @@ def with_likelihood(executor: Executor, outcome: Outcome) -> Outcome:
             passes, sums = 1.0, (information, here.loss, null, np.nan, 0.0)
         else:
             first = _sum_terms(executor, problem, problem.start(), LikelihoodConstant(loss), 1)
-            has_closed_form = isinstance(loss, PoissonLoss | GammaLoss)
+            has_closed_form = loss.family in ("poisson", "gamma")
             constant = float(first.gradient[0, -1]) if has_closed_form else np.nan
             pearson = float(here.gradient[0, -1])
             passes, sums = 2.0, (information, here.loss, first.loss, pearson, constant)

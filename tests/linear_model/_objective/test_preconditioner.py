@@ -10,7 +10,7 @@ from support.queries import encoded_block
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.query import TreeSum, evaluate_in_phases
-from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import ColumnBlocks
 from dask_dml.linear_model._objective.block_sums import block_statistics
@@ -21,6 +21,7 @@ from dask_dml.linear_model._objective.column_blocks import (
     PreconditionedPhases,
     factor_hessian,
 )
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 

@@ -9,8 +9,9 @@ from support.solving import Case
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._loss.losses import ElasticNetPenalty, L2Penalty, LogisticLoss, MultinomialLoss
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers import auto as choice
 from dask_dml.linear_model._solvers.auto import SolverChain, choose_for_grid, choose_solver

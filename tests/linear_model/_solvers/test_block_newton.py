@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER
-from dask_dml._loss.losses import L2Penalty, LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._solvers.auto import choose_for_grid
 from dask_dml.linear_model._solvers.first_order import LBFGS, BlockNewton
 from dask_dml.linear_model._solvers.newton import Newton

@@ -10,14 +10,9 @@ import pytest
 from support.solving import Case
 
 from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetEncoder
-from dask_dml._loss.losses import (
-    ElasticNetPenalty,
-    L2Penalty,
-    LogisticLoss,
-    MultinomialLoss,
-    SquaredLoss,
-)
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import JointNewton
 from dask_dml.linear_model._solvers.newton import Newton

@@ -15,7 +15,6 @@ from support.solving import Case
 from dask_dml._loss.losses import (
     GammaLoss,
     HuberLoss,
-    L2Penalty,
     LogisticLoss,
     MultinomialLoss,
     PoissonLoss,
@@ -24,6 +23,7 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
+from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Evaluation
 from dask_dml.linear_model._solvers.gap import (
     bound_least_eigenvalue,

@@ -9,13 +9,8 @@ from hypothesis import strategies as st
 from support.solving import Case, draw_target
 
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._loss.losses import (
-    ElasticNetPenalty,
-    LogisticLoss,
-    MultinomialLoss,
-    PoissonLoss,
-    SquaredLoss,
-)
+from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._solvers.auto import SolverChain
 from dask_dml.linear_model._solvers.gap import GapCertificate
 from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton

@@ -12,8 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.solving import Case
 
-from dask_dml._loss.losses import ElasticNetPenalty, LogisticLoss, SquaredLoss
+from dask_dml._loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.linear_model import ElasticNet, Lasso, LogisticRegression
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
 

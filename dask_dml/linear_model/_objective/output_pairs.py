@@ -1,0 +1,61 @@
+"""The Gram matrix of a model with several outputs, assembled from one per pair of outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._loss.losses import LossTerms
+from dask_dml._utils.typing import Array
+
+
+def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
+    """List the pairs of outputs that each need their own Gram matrix.
+
+    If the outputs are not coupled, each is paired only with itself. See `add_pair` for coupled
+    outputs.
+    """
+    if not is_coupled:
+        return [(k, k) for k in range(n_outputs)]
+    return [(k, j) for k in range(n_outputs) for j in range(k)]
+
+
+def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
+    """Yield each pair of outputs and the sample weights of its Gram matrix; see `add_pair`."""
+    hessian, coupling = terms.hessian, terms.coupling
+    if hessian is None:
+        return
+    for k, j in output_pairs(hessian.shape[1], coupling is not None):
+        pair_weight = hessian[:, k] if coupling is None else coupling[:, k] * coupling[:, j]
+        yield k, j, pair_weight
+
+
+def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> None:
+    """Add the Gram matrix of outputs k and j to the full Gram matrix, shape (K, q, K, q).
+
+    The hessian of coupled outputs is ``diag(d) - u u^T`` with ``d = u * sum(u)``, which equals the
+    sum of ``u_k u_j (e_k - e_j)(e_k - e_j)^T`` over all pairs. Summing by pairs avoids
+    cancellation, however confident the predictions are. It also makes the matrix exactly 0 in the
+    direction that shifts all outputs equally.
+    """
+    gram[k, :, k] += pair_gram
+    if k != j:
+        gram[j, :, j] += pair_gram
+        gram[k, :, j] -= pair_gram
+        gram[j, :, k] -= pair_gram
+
+
+def join_outputs(
+    pair_grams: Mapping[tuple[int, int], Array], n_outputs: int, n_terms: int
+) -> Array:
+    """Assemble the full Gram matrix from one matrix per pair of outputs, ordered by output."""
+    if n_outputs == 1:
+        # With a single output, avoid another copy of a potentially large matrix.
+        return np.ascontiguousarray(pair_grams[0, 0][:n_terms, :n_terms])
+    gram = np.zeros((n_outputs, n_terms, n_outputs, n_terms))
+    for (k, j), pair_gram in pair_grams.items():
+        add_pair(gram, k, j, pair_gram[:n_terms, :n_terms])
+    return gram.reshape(n_outputs * n_terms, -1)
