@@ -7,17 +7,43 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, read_only, writable
+from dask_dml._matrix.kernels.jit import compiled, read_only, record, writable
 from dask_dml._matrix.kernels.products import add_tile
 from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, total
 from dask_dml._matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
+
+
+class _Centers(NamedTuple):
+    """The centres relative to the origin, padded for SIMD loads."""
+
+    panels: Array  # negated and transposed in groups of eight, shape (groups, p, 8)
+    half_squares: Array  # half the squared norm of each centre
+    flat: Array  # one centre after the other
+
+
+class _Assignment(NamedTuple):
+    """The outputs of a kernel; see `assign_rows`."""
+
+    weights: Array  # shape (k,)
+    sums: Array  # shape (k, p)
+    labels: NDArray[np.int32]  # shape (n,)
+    distance2: Array  # shape (n,)
+
+
+_ASSIGNMENT = record(
+    _Assignment,
+    weights=writable(1),
+    sums=writable(2),
+    labels=writable(1, types.int32),
+    distance2=writable(1),
+)
 
 
 def assign_rows(
@@ -45,46 +71,30 @@ def assign_rows(
     panels = np.ascontiguousarray(-padded.reshape(n_panels, LANES, p).transpose(0, 2, 1))
     half_squares = np.full(n_panels * LANES, np.inf)
     half_squares[:k] = 0.5 * (centers * centers).sum(axis=1)
-    center_arrays = panels, half_squares, np.append(centers.ravel(), np.zeros(LANES))
-    sums = np.zeros(k), np.zeros((k, p))
+    prepared = _Centers(panels, half_squares, np.append(centers.ravel(), np.zeros(LANES)))
+    weights, sums = np.zeros(k), np.zeros((k, p))
     for rows in pieces:
         row_slice = slice(start, start + len(rows))
         piece_weight = np.empty(0) if weight is None else weight[row_slice]
-        _kernel()(
-            rows,
-            piece_weight,
-            origin,
-            *center_arrays,
-            *sums,
-            labels[row_slice],
-            distance2[row_slice],
-        )
+        out = _Assignment(weights, sums, labels[row_slice], distance2[row_slice])
+        _kernel()(rows, piece_weight, origin, prepared, out)
         start = row_slice.stop
-    return sums
+    return weights, sums
 
 
 @functools.cache
 def _kernel() -> Any:
     vector = types.Array(types.float64, 1, "C", readonly=True)
     panels = types.Array(types.float64, 3, "C", readonly=True)
-    sums, sums2 = types.Array(types.float64, 1, "C"), types.Array(types.float64, 2, "C")
-    labels = types.Array(types.int32, 1, "C")
-    signature = types.void(sums2, vector, vector, panels, vector, vector, sums, sums2, labels, sums)
-    return compiled(_assign, signature)
+    centers = record(_Centers, panels=panels, half_squares=vector, flat=vector)
+    return compiled(_assign, types.void(writable(2), vector, vector, centers, _ASSIGNMENT))
 
 
 def _assign(
-    rows: Array,
-    weight: Array,
-    origin: Array,
-    panels: Array,
-    half_squares: Array,
-    centers: Array,
-    weights: Array,
-    sums: Array,
-    labels: NDArray[np.int32],
-    distance2: Array,
+    rows: Array, weight: Array, origin: Array, prepared: _Centers, out: _Assignment
 ) -> None:
+    panels, half_squares, centers = prepared.panels, prepared.half_squares, prepared.flat
+    weights, sums, labels, distance2 = out.weights, out.sums, out.labels, out.distance2
     n_rows, p = rows.shape
     n_panels, size = len(panels), p * LANES
     scores = np.empty((LANES, n_panels * LANES))
@@ -147,7 +157,7 @@ def assign_sparse_rows(
     weights, sums = np.zeros(len(centers)), np.zeros(centers.shape)
     rows = X.data, X.indices, X.indptr, np.empty(0) if weight is None else weight
     kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
-    kernel(*rows, shift, by_feature, weights, sums, labels, distance2)
+    kernel(*rows, shift, by_feature, _Assignment(weights, sums, labels, distance2))
     for cluster_weight, cluster_sum in zip(weights, sums, strict=True):
         cluster_sum -= cluster_weight * unshifted
     return weights, sums
@@ -156,8 +166,7 @@ def assign_sparse_rows(
 @functools.cache
 def _sparse_kernel(value: Any, index: Any) -> Any:
     rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1)
-    results = writable(1), writable(2), writable(1, types.int32), writable(1)
-    return compiled(_assign_sparse, types.void(*rows, read_only(1), read_only(2), *results))
+    return compiled(_assign_sparse, types.void(*rows, read_only(1), read_only(2), _ASSIGNMENT))
 
 
 def _assign_sparse(
@@ -167,11 +176,9 @@ def _assign_sparse(
     weight: Array,
     shift: Array,
     centers: Array,
-    weights: Array,
-    sums: Array,
-    labels: NDArray[np.int32],
-    distance2: Array,
+    out: _Assignment,
 ) -> None:
+    weights, sums, labels, distance2 = out.weights, out.sums, out.labels, out.distance2
     p, k = centers.shape
     squares, scores = np.zeros(k), np.empty(k)
     for j in range(p):

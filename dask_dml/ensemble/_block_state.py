@@ -20,19 +20,25 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import TARGET, EncodedTarget
 from dask_dml._engine.query import Block, Query, ShardResult, Step, Stopwatch, TreeSum
-from dask_dml._loss.losses import Loss
+from dask_dml._loss.losses import Loss, LossTerms
 from dask_dml._matrix.buffer_pool import BufferPool
 from dask_dml._matrix.sampling import count_draws
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import ROW_BYTES
 from dask_dml.ensemble._grower import GrownTree, Splits
 from dask_dml.ensemble._kernels.histograms import (
+    BLOCK_ADDRESSES,
+    IN_BAG,
+    OUT_OF_BAG,
+    BlockAddresses,
     GradientScale,
+    GradientStats,
     build_histograms,
     partition_samples,
     quantize_gradients,
 )
 from dask_dml.ensemble._kernels.scores import (
+    Derivatives,
     add_leaf_values,
     add_losses,
     init_sample_indices,
@@ -77,23 +83,28 @@ class InitBlockState(Step):
 class LossSums:
     """The loss of the current ensemble, and statistics of its gradients; see `store_gradients`."""
 
-    losses: Array  # shape (2, 2)
-    gradient_stats: Array  # shape (trees, 3, 2)
+    # Summed loss and summed weight of the training set and of the validation set, shape (2,).
+    loss: Array
+    weight: Array
+    gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
+
+    @classmethod
+    def zeros(cls, n_trees: int) -> Self:
+        """Return the sums over no samples."""
+        return cls(np.zeros(2), np.zeros(2), np.zeros((len(GradientStats._fields), n_trees)))
 
     def __add__(self, other: Self) -> Self:
-        gradient_stats = np.maximum(self.gradient_stats, other.gradient_stats)
-        gradient_stats[:, 1] = self.gradient_stats[:, 1] + other.gradient_stats[:, 1]
-        return type(self)(self.losses + other.losses, gradient_stats)
+        stats = GradientStats(*self.gradient_stats).merge(GradientStats(*other.gradient_stats))
+        return type(self)(self.loss + other.loss, self.weight + other.weight, np.array(stats))
 
     @property
     def nbytes(self) -> int:
-        return self.losses.nbytes + self.gradient_stats.nbytes
+        return self.loss.nbytes + self.weight.nbytes + self.gradient_stats.nbytes
 
     @property
     def means(self) -> Array:
         """Mean loss on the training set and on the validation set; NaN for an empty set."""
-        loss, weight = self.losses
-        return np.asarray(loss / np.where(weight > 0.0, weight, np.nan))
+        return np.asarray(self.loss / np.where(self.weight > 0.0, self.weight, np.nan))
 
     @cached_property
     def scales(self) -> tuple[GradientScale, ...]:
@@ -102,7 +113,8 @@ class LossSums:
             raise DataError(
                 "y or sample_weight has values that are too large to compute with: rescale them"
             )
-        return tuple(GradientScale.choose(*stats) for stats in self.gradient_stats.tolist())
+        by_tree = self.gradient_stats.T.tolist()
+        return tuple(GradientScale.choose(GradientStats(*stats)) for stats in by_tree)
 
 
 class Objective(NamedTuple):
@@ -213,8 +225,8 @@ class BuildHistograms(Query[Histograms]):
             ):
                 partition_blocks(states, t, splits, objective.n_narrow)
                 bins = [self._get_bins(state, t) for state in states]
-                addresses = np.array([state.addresses[t] for state in states])
-                addresses[:, 1] = [each.ctypes.data for each in bins]
+                addresses = np.array([state.addresses[t] for state in states], BLOCK_ADDRESSES)
+                addresses["bins"] = [each.ctypes.data for each in bins]
                 layout = bins[0].shape[1], self._n_narrow, self.scales[t].hessian_bits
                 nodes = np.array(nodes_to_build, np.int64)
                 build_histograms(addresses, *layout, nodes, self.offsets, histograms)
@@ -254,10 +266,12 @@ def partition_blocks(
     for state in states:
         state.reserve_nodes(t, n_splits)
     partition_samples(
-        np.array([state.addresses[t] for state in states]),
+        np.array([state.addresses[t] for state in states], BLOCK_ADDRESSES),
         n_narrow,
         np.array(n_done) - splits.first,
-        *splits[:3],
+        splits.first,
+        splits.nodes,
+        splits.columns,
         np.unpackbits(splits.bitsets, axis=1, bitorder="little"),
     )
     for state in states:
@@ -271,8 +285,8 @@ class TreeBlockState:
     still be running an old one.
     """
 
-    # Which samples get a new tree's leaf values: group 0 is in-bag and group 1 is out-of-bag.
-    _updated_groups = slice(0, 2)
+    # The groups of samples that get a new tree's leaf values.
+    _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
     # These attributes are kept when the block is spilled or moved to another worker, because
     # recomputing them requires all trees.
     _pickled: tuple[str, ...] = ("_n_finished", "_baseline", "_raw_predictions")
@@ -301,7 +315,7 @@ class TreeBlockState:
         # samples. The shape is (nodes, 2, 2), and the first 2 * n_splits + 1 nodes are in use.
         self._spans: list[NDArray[np.int64]] = []
         self.n_splits: list[int] = []  # splits applied per tree; empty until trees are started
-        self.addresses: list[tuple[int, ...]] = []
+        self.addresses: list[BlockAddresses] = []
         self._is_quantized = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -412,30 +426,27 @@ class TreeBlockState:
         from dask_dml._loss.kernels import make_loss_evaluator
 
         target, weight, _ = self._encoded
-        losses, gradient_stats = np.zeros((2, 2)), np.zeros((len(self._gradient_buffer), 3, 2))
-        terms, none = make_loss_evaluator(objective.loss, self.buffer_pool.empty), np.empty((0, 0))
+        sums = LossSums.zeros(len(self._gradient_buffer))
+        evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
         for start in range(0, len(target), _PIECE_ROWS):
             batch = slice(start, start + _PIECE_ROWS)
-            loss_terms = terms(self._raw_predictions[:, batch].T, target[batch], 2)
-            gradient, hessian, coupling = (
-                none if part is None else np.ascontiguousarray(part.T)
-                for part in (loss_terms.gradient, loss_terms.hessian, loss_terms.coupling)
-            )
-            w = none.ravel() if weight is None else weight[batch]
-            store_gradients(
-                loss_terms.loss,
-                gradient,
-                hessian,
-                coupling,
-                w,
-                draws,
-                start,
-                self._gradient_buffer,
-                gradient_stats,
-            )
-            add_losses(loss_terms.loss, w, self._is_validation, start, losses)
+            terms = evaluate(self._raw_predictions[:, batch].T, target[batch], 2)
+            w = np.empty(0) if weight is None else weight[batch]
+            self._store_gradients(terms, w, draws, start, sums)
+            add_losses(terms.loss, w, self._is_validation, start, sums.loss, sums.weight)
+        return sums
+
+    def _store_gradients(
+        self, terms: LossTerms, weight: Array, draws: NDArray[np.uint8], start: int, sums: LossSums
+    ) -> None:
+        """Store the derivatives of the samples from ``start`` on, and add them to ``sums``."""
+        derivatives = Derivatives._make(
+            np.empty((0, 0)) if part is None else np.ascontiguousarray(part.T)
+            for part in (terms.gradient, terms.hessian, terms.coupling)
+        )
+        stats = GradientStats(*sums.gradient_stats)
+        store_gradients(derivatives, weight, draws, start, self._gradient_buffer, stats)
         self._is_quantized = False
-        return LossSums(losses, gradient_stats)
 
     def prepare(self, bins: NDArray[np.uint8], query: BuildHistograms) -> None:
         """Catch up with the query's trees if needed, and quantise the gradients and hessians."""
@@ -448,7 +459,7 @@ class TreeBlockState:
             return
         seed = query.start.objective.seed + query.start.n_finished
         for t, (memory, scale) in enumerate(zip(self._gradient_buffer, query.scales, strict=False)):
-            quantize_gradients(memory, self._first, seed + t, *scale)
+            quantize_gradients(memory, self._first, seed + t, scale)
         self._is_quantized = True
 
     def reserve_nodes(self, t: int, n_splits: int) -> None:
@@ -469,23 +480,22 @@ class TreeBlockState:
         if not len(upper):
             return bin_digits(ranks)
         wanted = np.full(len(ranks), -1)
-        for (start, stop), digit in zip(self._spans[t][list(leaves), 0], upper, strict=True):
+        for (start, stop), digit in zip(self._spans[t][list(leaves), IN_BAG], upper, strict=True):
             wanted[self._sample_indices[t, start:stop]] = digit
         return bin_digits(ranks, wanted)
 
-    def _locate(self, t: int, spans: NDArray[np.int64]) -> tuple[int, ...]:
-        """Return this block's row of the address table for tree ``t``; see `build_histograms`."""
-        arrays = (
-            self.bins,
-            self._gradient_buffer[t],
-            self._sample_indices[t],
-            spans,
-            self._partition_bins,
-        )
-        return (
-            len(self.bins),
-            *(array.ctypes.data for array in arrays),
-            *self._partition_bins.strides,
+    def _locate(self, t: int, spans: NDArray[np.int64]) -> BlockAddresses:
+        """Return the addresses of the arrays with which this block grows tree ``t``."""
+        row_stride, column_stride = self._partition_bins.strides
+        return BlockAddresses(
+            n_samples=len(self.bins),
+            bins=self.bins.ctypes.data,
+            gradients=self._gradient_buffer[t].ctypes.data,
+            sample_indices=self._sample_indices[t].ctypes.data,
+            spans=spans.ctypes.data,
+            partition_bins=self._partition_bins.ctypes.data,
+            row_stride=row_stride,
+            column_stride=column_stride,
         )
 
     def _add_leaves(self, t: int, tree: GrownTree) -> None:

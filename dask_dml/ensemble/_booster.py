@@ -23,6 +23,8 @@ from dask_dml.ensemble._block_state import (
     StartTrees,
 )
 from dask_dml.ensemble._grower import GrownTree, HistogramPool, TreeGrower, TreeParameters
+from dask_dml.ensemble._kernels.histograms import HESSIANS
+from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch
 from dask_dml.ensemble._predictor import Trees
 
@@ -134,7 +136,7 @@ class EnsembleSolver(Solver[EnsembleState]):
                 result += query(block)
             return self._end_round(state, result)
         if state.search is not None:
-            return self._narrow(state, state.search, result.sums[:, 1])
+            return self._narrow(state, state.search, result.sums[:, HESSIANS])
         assert state.loss_sums is not None
         growers = state.growers or self._make_growers(state, state.loss_sums)
         boundaries = np.cumsum([len(grower.nodes_to_build) for grower in growers])[:-1]
@@ -185,15 +187,15 @@ class EnsembleSolver(Solver[EnsembleState]):
         curve = np.vstack([state.curve[:-1] if is_known else state.curve, loss_sums.means])
         progress = np.inf
         if self.patience and len(curve) > self.patience:
-            has_validation = bool(loss_sums.losses[1, 1] > 0.0)
-            monitored = curve[:, int(has_validation)]
+            has_validation = loss_sums.weight[VALIDATION] > 0.0
+            monitored = curve[:, VALIDATION if has_validation else TRAINING]
             progress = float(monitored[-self.patience - 1] - monitored[-self.patience :].min())
         return replace(
             state,
             curve=curve,
             loss_sums=loss_sums,
-            value=float(curve[-1, 0]),
-            held_out=float(curve[-1, 1]),
+            value=float(curve[-1, TRAINING]),
+            held_out=float(curve[-1, VALIDATION]),
             n_iter=n_iter,
             reason=check_convergence(progress, self.tol, n_iter, self.max_iter),
             is_between=not is_new,
@@ -204,4 +206,5 @@ class EnsembleSolver(Solver[EnsembleState]):
             result += self.recall(state)(block)
         if np.array_equal(result.means, state.curve[-1], equal_nan=True):
             return ""
-        return f"the loss of its trees is {state.value!r} there and {float(result.means[0])!r} here"
+        loss = float(result.means[TRAINING])
+        return f"the loss of its trees is {state.value!r} there and {loss!r} here"

@@ -14,6 +14,7 @@ from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._loss.kernels import make_loss_evaluator
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
     Count,
@@ -28,7 +29,8 @@ from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._block_state import InitBlockState, LossSums, Objective, TreeBlockState
 from dask_dml.ensemble._booster import EnsembleSolver
 from dask_dml.ensemble._grower import GrownTree
-from dask_dml.ensemble._kernels.scores import store_gradients
+from dask_dml.ensemble._kernels.histograms import OUT_OF_BAG
+from dask_dml.ensemble._kernels.scores import TRAINING
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.errors import IncompatibleError
 
@@ -49,7 +51,7 @@ class ForestBlockState(TreeBlockState):
     the trees that were not trained on it.
     """
 
-    _updated_groups = slice(1, 2)
+    _updated_groups = slice(OUT_OF_BAG, OUT_OF_BAG + 1)
     _pickled = (*TreeBlockState._pickled, "_n_votes")
 
     def _reset_raw_predictions(self) -> None:
@@ -69,26 +71,26 @@ class ForestBlockState(TreeBlockState):
     def _add_leaves(self, t: int, tree: GrownTree) -> None:
         super()._add_leaves(t, tree)
         if t % len(self._raw_predictions) == 0:
-            self._n_votes[self._sample_indices[t, self._spans[t][0, 1, 0] :]] += 1
+            start, stop = self._spans[t][0, OUT_OF_BAG]  # Node 0 is the root.
+            self._n_votes[self._sample_indices[t, start:stop]] += 1
 
     def _compute_gradients(self, objective: Objective, draws: NDArray[np.uint8]) -> LossSums:
         """Compute the gradients at the baseline, and the loss of the out-of-bag predictions."""
         target: NDArray[Any] = self._encoded.target
         weight = self._encoded.weight
-        baseline, has_votes, none = objective.baseline[:, None], self._n_votes > 0, np.empty((0, 0))
+        baseline, has_votes = objective.baseline[:, None], self._n_votes > 0
         oob_predictions = baseline + self._raw_predictions / np.maximum(self._n_votes, 1)
         if target.dtype == np.int32:  # For classification, we report the zero-one loss.
-            classes = np.arange(len(baseline)) if len(baseline) > 1 else np.arange(1, 2)
-            gradient = baseline - (target == classes[:, None])
             loss = objective.loss.inverse_link(oob_predictions.T).argmax(axis=1) != target
         else:
-            gradient, loss = baseline - target, np.square(oob_predictions[0] - target)
+            loss = np.square(oob_predictions[0] - target)
         w = np.ones(len(target)) if weight is None else weight
-        one, gradient_stats = np.ones_like(gradient), np.zeros((len(self._gradient_buffer), 3, 2))
-        store_gradients(w, gradient, one, none, w, draws, 0, self._gradient_buffer, gradient_stats)
-        self._is_quantized = False
-        sums = [[(loss * w)[has_votes].sum(), 0.0], [w[has_votes].sum(), 0.0]]
-        return LossSums(np.array(sums), gradient_stats)
+        sums = LossSums.zeros(len(self._gradient_buffer))
+        sums.loss[TRAINING], sums.weight[TRAINING] = (loss * w)[has_votes].sum(), w[has_votes].sum()
+        at_baseline = np.broadcast_to(baseline, oob_predictions.shape).T
+        terms = make_loss_evaluator(objective.loss)(at_baseline, target, 2)
+        self._store_gradients(terms, w, draws, 0, sums)
+        return sums
 
 
 @with_parameters

@@ -1,4 +1,8 @@
-"""The tree grower: best-first (leaf-wise) growth that splits many nodes per query."""
+"""The tree grower: best-first (leaf-wise) growth that splits many nodes per query.
+
+A leaf's value comes from `compute_leaf_value` in `_kernels/splits.py`, which the split search uses
+too. For the quantile losses, `set_leaf_values` then replaces it with a quantile of the residuals.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,14 @@ from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import GradientScale
+from dask_dml.ensemble._kernels.splits import (
+    SPLIT_INFO,
+    Features,
+    NodeSums,
+    SplitSettings,
+    compute_leaf_value,
+    find_best_splits,
+)
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import IncompatibleError
 
@@ -35,6 +47,7 @@ _PAIRS_PER_TASK = 4
 # The pool grows by at least `_POOL_GROWTH` histograms at a time. One query builds at most
 # `_MAX_HISTOGRAM_BYTES` of histograms per tree.
 _POOL_GROWTH, _MAX_HISTOGRAM_BYTES = 64, 2**28
+_NO_SAMPLES = NodeSums(0.0, 0.0, 0.0)
 
 
 @dataclass(frozen=True)
@@ -94,7 +107,7 @@ class GrownTree(NamedTuple):
 class _Node:
     """A node of a tree that is being grown."""
 
-    sums: tuple[float, float, float]  # sum_gradients, sum_hessians and n_samples
+    sums: NodeSums
     value: float = 0.0
     depth: int = 0
     path: int = 0  # hash of the path from the root; it does not depend on the order of splitting
@@ -106,7 +119,7 @@ class _Node:
     gain: float = 0.0
     column: int = 0
     bitset: Any = None  # bins that go left; see `Splits`
-    left: tuple[float, float, float] = (0.0, 0.0, 0.0)  # `sums` of the left child
+    left: NodeSums = _NO_SAMPLES  # `sums` of the left child
     children: int = 0  # index of the left child; 0 if the node has not been split
 
 
@@ -189,7 +202,7 @@ class TreeGrower:
         # Every sample is in exactly one bin of the first feature, so those bins give the totals.
         column = histogram[:, : self._parameters.offsets[1]]
         sum_gradients, sum_hessians, n_rows = column.sum(axis=1).tolist()
-        sums = (
+        sums = NodeSums(
             sum_gradients / self._scale.gradient,
             sum_hessians / self._scale.hessian,
             float(n_rows),
@@ -252,7 +265,7 @@ class TreeGrower:
         self._split.append(node_id)
         interaction_groups = [group for group in node.interaction_groups if node.column in group]
         (G, H, n), (g, h, m) = node.sums, node.left
-        for side, sums in enumerate((node.left, (G - g, H - h, n - m)), 1):
+        for side, sums in enumerate((node.left, NodeSums(G - g, H - h, n - m)), 1):
             path = (node.path * _PATH_FACTOR + side) % 2**64
             self._add_node_with_leaf_value(
                 _Node(sums, depth=node.depth + 1, path=path, interaction_groups=interaction_groups)
@@ -266,13 +279,13 @@ class TreeGrower:
         order.
         """
         monotonic_cst, children = self._parameters.monotonic_cst[node.column], self._children(node)
+        lower, upper = node.bounds
         for child in children:
-            child.bounds = node.bounds
-            child.value = min(max(child.value, child.bounds[0]), child.bounds[1])
+            child.bounds, child.value = node.bounds, min(max(child.value, lower), upper)
         if monotonic_cst:
             middle = 0.5 * (children[0].value + children[1].value)
             below, above = children[::monotonic_cst]
-            below.bounds, above.bounds = (node.bounds[0], middle), (middle, node.bounds[1])
+            below.bounds, above.bounds = (lower, middle), (middle, upper)
             below.value, above.value = min(below.value, middle), max(above.value, middle)
 
     def _children(self, node: _Node) -> list[_Node]:
@@ -286,34 +299,35 @@ class TreeGrower:
         parameters = self._parameters
         min_samples = max(parameters.min_samples_split, 2 * parameters.min_samples_leaf)
         is_pure = abs(node.value) >= parameters.pure_value
-        return node.depth < parameters.max_depth and node.sums[2] >= min_samples and not is_pure
+        return (
+            node.depth < parameters.max_depth and node.sums.n_samples >= min_samples and not is_pure
+        )
 
     def _get_smaller_child(self, node_id: int) -> int:
         left = self._nodes[node_id].children
-        return left + int(self._nodes[left].sums[2] > self._nodes[left + 1].sums[2])
+        return left + int(self._nodes[left].sums.n_samples > self._nodes[left + 1].sums.n_samples)
 
     def _add_node_with_leaf_value(self, node: _Node) -> None:
-        """Compute a node's leaf value, ``-sum_gradients / (sum_hessians + l2)``, and add it."""
-        sum_gradients, sum_hessians, _ = node.sums
-        sum_hessians += self._parameters.l2_regularization
-        node.value = -sum_gradients / sum_hessians if sum_hessians > 0.0 else 0.0
+        """Compute a node's leaf value, which `_bound_children` clips later, and add the node."""
+        sums, l2 = node.sums, self._parameters.l2_regularization
+        node.value = compute_leaf_value(sums.sum_gradients, sums.sum_hessians, l2, -np.inf, np.inf)
         self._nodes.append(node)
 
     def _find_best_splits(
         self, nodes: Sequence[_Node], histograms: NDArray[np.int32], slots: NDArray[np.int64]
     ) -> None:
         """Find the best split of each node, using the `find_best_splits` kernel."""
-        from dask_dml.ensemble._kernels.splits import find_best_splits
-
         parameters, scale, n = self._parameters, self._scale, len(nodes)
-        gains, columns, left = np.empty(n), np.zeros(n, np.int64), np.empty((n, 3))
+        splits = np.zeros(n, SPLIT_INFO)
         goes_left = np.zeros((n, _WORD_BITS * int(parameters.n_words.max())), np.uint8)
-        units = 1.0 / scale.gradient, 1.0 / scale.hessian
-        minimums = (
-            parameters.min_samples_leaf,
-            max(parameters.min_hessian_to_split, scale.min_hessian),
+        features = Features(parameters.offsets, parameters.is_category, parameters.monotonic_cst)
+        settings = SplitSettings(
+            gradient_unit=1.0 / scale.gradient,
+            hessian_unit=1.0 / scale.hessian,
+            l2_regularization=float(parameters.l2_regularization),
+            min_samples_leaf=float(parameters.min_samples_leaf),
+            min_hessian_leaf=float(max(parameters.min_hessian_to_split, scale.min_hessian)),
         )
-        settings = np.array([*units, parameters.l2_regularization, *minimums], np.float64)
         allowed, bounds = self._select_features(nodes), np.array([node.bounds for node in nodes])
 
         def search(first: int) -> None:
@@ -325,24 +339,21 @@ class TreeGrower:
                 histograms[pairs],
                 slots[pairs],
                 self._pool.histograms,
-                parameters.offsets,
-                parameters.is_category,
-                allowed[both],
-                parameters.monotonic_cst,
-                bounds[both],
+                features,
                 settings,
-                gains[both],
-                columns[both],
+                allowed[both],
+                bounds[both],
+                splits[both],
                 goes_left[both],
-                left[both],
             )
 
         self._pool.helpers.run(search, range(0, len(histograms), _PAIRS_PER_TASK))
         bitsets = np.packbits(goes_left, axis=1, bitorder="little")
-        best_splits = zip(gains.tolist(), columns.tolist(), bitsets, left.tolist(), strict=True)
-        for node, (gain, column, bitset, (g, h, m)) in zip(nodes, best_splits, strict=True):
-            node.column, node.bitset, node.left = column, bitset, (g, h, m)
-            is_above_noise = gain * node.sums[1] > _MIN_GAIN_TO_NOISE * units[0] ** 2 * node.sums[2]
+        noise = _MIN_GAIN_TO_NOISE * settings.gradient_unit**2
+        for node, split, bitset in zip(nodes, splits.tolist(), bitsets, strict=True):
+            gain, node.column, g, h, m = split
+            node.bitset, node.left = bitset, NodeSums(g, h, m)
+            is_above_noise = gain * node.sums.sum_hessians > noise * node.sums.n_samples
             node.gain = gain if is_above_noise else 0.0
 
     def _select_features(self, nodes: Sequence[_Node]) -> NDArray[np.uint8]:
@@ -388,7 +399,7 @@ class TreeGrower:
         split = [self._nodes[node_id] for node_id in sorted(self._select_splits())]
         for node in reversed(split):  # Reverse order visits children before their parents.
             left, right = self._children(node)
-            fraction = left.sums[2] / (left.sums[2] + right.sums[2])
+            fraction = left.sums.n_samples / (left.sums.n_samples + right.sums.n_samples)
             node.value = fraction * left.value + (1.0 - fraction) * right.value
         for node in split:
             self._bound_children(node)
@@ -426,7 +437,7 @@ class TreeGrower:
             np.concatenate(words),
             values,
             np.where(is_split, [node.gain for node in nodes], 0.0),
-            np.array([node.sums[2] for node in nodes]),
+            np.array([node.sums.n_samples for node in nodes]),
         )
         leaves = np.flatnonzero(~is_split)
         return tree, GrownTree(self.splits, self.n_known, np.array(order)[leaves], values[leaves])

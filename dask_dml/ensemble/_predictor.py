@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,9 @@ from numpy.typing import NDArray
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import Binner
+
+if TYPE_CHECKING:
+    from dask_dml.ensemble._kernels.predictions import Moves, TreeArrays
 
 # Samples are predicted in batches of this size, so that their values and bins stay in the cache.
 _PIECE_ROWS = 4096
@@ -79,13 +82,29 @@ class Trees:
         """Add each tree's leaf values for the binned samples to ``raw_predictions`` (K, n)."""
         from dask_dml.ensemble._kernels.predictions import add_predictions
 
-        nodes = self.roots, self.columns, self.children, self.rules, self.words, self.values
-        add_predictions(bins, n_narrow, *nodes, *self._moves, raw_predictions)
+        add_predictions(bins, n_narrow, self.kernel_arrays, self._moves, raw_predictions)
 
     @cached_property
-    def _moves(self) -> tuple[NDArray[np.int32], NDArray[np.int64], NDArray[np.int64]]:
+    def kernel_arrays(self) -> TreeArrays:
+        """The trees as an argument for kernels."""
+        from dask_dml.ensemble._kernels.predictions import TreeArrays
+
+        roots, outputs = self.roots.T.copy()
+        return TreeArrays(
+            roots=roots,
+            ends=np.append(roots, len(self.columns))[1:],
+            outputs=outputs,
+            columns=self.columns,
+            children=self.children,
+            bitset_starts=self.rules,
+            bitsets=self.words,
+            values=self.values,
+        )
+
+    @cached_property
+    def _moves(self) -> Moves:
         """The trees translated into moves, the format used by the prediction kernel."""
-        from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, build_moves
+        from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, Moves, build_moves
 
         # Each bitset ends where the next one starts.
         firsts = np.append(np.unique(self.rules), len(self.words))
@@ -94,12 +113,13 @@ class Trees:
         n_ranges = np.bitwise_count(self.words & ~(self.words << np.uint64(1)))
         before = np.append(0, np.cumsum(n_ranges, dtype=np.int64))
         is_split = self.children != np.arange(len(self.children))
-        moves = np.empty(((before[ends] - before[self.rules])[is_split].sum(), 6), np.int32)
-        starts = np.zeros(len(self) + 1, np.int64)
-        nodes = np.zeros((len(self), MAX_SLOTS), np.int64)
-        arrays = self.roots, self.columns, self.children, self.rules, ends, self.words
-        build_moves(*arrays, moves, starts, nodes)
-        return moves, starts, nodes
+        moves = Moves(
+            moves=np.empty((before[ends] - before[self.rules])[is_split].sum(), MOVE),
+            starts=np.zeros(len(self) + 1, np.int64),
+            nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
+        )
+        build_moves(self.kernel_arrays, ends, moves)
+        return moves
 
 
 @dataclass(frozen=True)

@@ -40,23 +40,25 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
     trees".
     """
     from dask_dml._matrix.kernels.simd import LANES
-    from dask_dml.ensemble._kernels.shapley import add_shap_values, trace_feature_paths
+    from dask_dml.ensemble._kernels.shapley import (
+        FeaturePaths,
+        add_shap_values,
+        trace_feature_paths,
+    )
 
     trees, binner, n_nodes = ensemble.trees, ensemble.binner, len(ensemble.trees.columns)
-    above, fractions = np.empty(n_nodes, np.int64), np.empty(n_nodes)
-    counts = np.empty(n_nodes, np.int64)
-    trace_feature_paths(
-        trees.roots, trees.columns, trees.children, trees.weights, above, fractions, counts
+    paths = FeaturePaths(
+        np.empty(n_nodes, np.int64), np.empty(n_nodes), np.empty(n_nodes, np.int64)
     )
+    trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
     # Quadrature with n points is exact up to degree 2 n - 1. The degree of our integrand is less
     # than the number of distinct features on the path.
-    n_points = max(-(-int(counts.max(initial=0)) // (2 * LANES)), 1) * LANES
+    n_points = max(-(-int(paths.counts.max(initial=0)) // (2 * LANES)), 1) * LANES
     abscissas, weights = np.polynomial.legendre.leggauss(n_points)
     points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner(X)
-    nodes = trees.roots, trees.columns, trees.rules, trees.children, trees.words, trees.values
     for first in range(0, n_points, LANES):
         batch = np.ascontiguousarray(points[:, first : first + LANES])
-        add_shap_values(bins, binner.n_narrow, *nodes, above, fractions, batch, shap_values)
+        add_shap_values(bins, binner.n_narrow, trees.kernel_arrays, paths, batch, shap_values)
     return shap_values[:, np.argsort(binner.columns)]

@@ -12,7 +12,9 @@ from support.bits import same_bits
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
 from dask_dml.ensemble import _grower as growing
 from dask_dml.ensemble._kernels.histograms import (
+    BLOCK_ADDRESSES,
     GradientScale,
+    GradientStats,
     build_histograms,
     quantize_gradients,
 )
@@ -30,14 +32,16 @@ def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
     derivatives = np.full((n_rows, 2), [-0.01, 1.0 if is_whole else 0.3], np.float32)
     derivatives[:n_large] = -5e6, large_curvature
     sizes = np.abs(derivatives.astype(float))
-    scale = GradientScale.choose(sizes.max(axis=0), sizes.sum(axis=0), (0.0, float(not is_whole)))
+    stats = GradientStats(*sizes.max(axis=0), *sizes.sum(axis=0), float(not is_whole))
+    scale = GradientScale.choose(stats)
     memory, bins = derivatives.view(np.int32).ravel(), np.zeros((n_rows, 1), np.uint8)
-    quantize_gradients(memory, 0, 0, *scale)
+    quantize_gradients(memory, 0, 0, scale)
     order, spans = np.arange(n_rows, dtype=np.int32), np.array([[[0, n_rows], [n_rows, n_rows]]])
-    block = [n_rows, *(each.ctypes.data for each in (bins, memory, order, spans)), 0, 0, 0]
+    block = (n_rows, *(each.ctypes.data for each in (bins, memory, order, spans)), 0, 0, 0)
+    blocks = np.array([block], BLOCK_ADDRESSES)
     sums = np.zeros((1, 3, 1), np.int32)
     offsets = np.array([0, 1])
-    build_histograms(np.array([block]), 1, 1, scale.hessian_bits, offsets[:1], offsets, sums)
+    build_histograms(blocks, 1, 1, scale.hessian_bits, offsets[:1], offsets, sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows

@@ -30,8 +30,8 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
-from dask_dml._matrix.kernels.moments import column_moments
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
+from dask_dml._matrix.kernels.moments import MAXIMUM, MINIMUM, SUM, SUM_SQUARES, column_moments
 from dask_dml._matrix.kernels.products import add_tile, complete_gram
 from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, totals
 from dask_dml._utils.typing import Array
@@ -106,8 +106,7 @@ class CodedRows:
         return np.zeros(self._layout.size)
 
     def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
-        layout = self._layout.order, self._layout.start, self._layout.width
-        self._run(_add_gram, *layout, self._pad(shift), hessians, sums)
+        self._run(_add_gram, self._layout, self._pad(shift), hessians, sums)
 
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
         whole = center + shift if len(shift) else center
@@ -117,13 +116,15 @@ class CodedRows:
         n_rows, m = self.numbers.shape
         if m:
             numeric = column_moments(self.numbers, weight if len(weight) else None)
-            moments[:2, :m] += numeric[:2]
-            np.minimum(moments[2, :m], numeric[2], out=moments[2, :m])
-            np.maximum(moments[3, :m], numeric[3], out=moments[3, :m])
+            moments[SUM, :m] += numeric[SUM]
+            moments[SUM_SQUARES, :m] += numeric[SUM_SQUARES]
+            np.minimum(moments[MINIMUM, :m], numeric[MINIMUM], out=moments[MINIMUM, :m])
+            np.maximum(moments[MAXIMUM, :m], numeric[MAXIMUM], out=moments[MAXIMUM, :m])
             count[:m] += n_rows
-        self._run(_count_codes, weight, moments[0], count)
-        moments[1, m:] = moments[0, m:]
-        moments[2:, m:] = np.where(count[m:] > 0, 1.0, moments[2:, m:])
+        self._run(_count_codes, weight, moments[SUM], count)
+        moments[SUM_SQUARES, m:] = moments[SUM, m:]
+        for row in (MINIMUM, MAXIMUM):
+            moments[row, m:] = np.where(count[m:] > 0, 1.0, moments[row, m:])
 
     @property
     def _layout(self) -> _Layout:
@@ -135,7 +136,7 @@ class CodedRows:
         padded[:m] = shift[:m] if len(shift) else 0.0
         return padded
 
-    def _run(self, function: Callable[..., None], *arguments: NDArray[Any]) -> None:
+    def _run(self, function: Callable[..., None], *arguments: Any) -> None:
         kernel = _kernel(function, self.numbers.dtype)
         kernel(self.numbers, self.codes, self._layout.offsets, *arguments)
 
@@ -278,13 +279,12 @@ def _add_gram(
     numbers: Any,
     codes: Any,
     offsets: Any,
-    order: Any,
-    start: Any,
-    width: Any,
+    layout: _Layout,
     shift: Array,
     hessians: Array,
     table: Array,
 ) -> None:
+    order, start, width = layout.order, layout.start, layout.width
     n_rows, n_numbers = numbers.shape
     n_panels = len(shift) // LANES
     panels, scaled = _make_panels(len(shift), n_numbers), _make_panels(len(shift), n_numbers)
@@ -369,10 +369,12 @@ def _count_codes(
                 count[column] += 1
 
 
+_INDICES = read_only(1, np.int64)
+_LAYOUT = record(_Layout, offsets=_INDICES, order=_INDICES, start=_INDICES, width=_INDICES)
 # Numba types of each kernel's arguments after numbers, codes and offsets.
 _ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
     _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
     _add_gradient: (read_only(1), read_only(1), read_only(2), writable(2)),
-    _add_gram: (*[read_only(1, np.int64)] * 3, read_only(1), read_only(1), writable(1)),
+    _add_gram: (_LAYOUT, read_only(1), read_only(1), writable(1)),
     _count_codes: (read_only(1), writable(1), writable(1, types.int64)),
 }

@@ -8,19 +8,23 @@ of the sources and the signature, so that the content of a cache file never chan
 
 from __future__ import annotations
 
+import ast
 import functools
 import hashlib
+import inspect
 import logging
+import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import FunctionType
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, cast, get_type_hints
 
 import numba
 import numba.extending
 import numpy as np
 from numba import types
+from numba.core.typeconv import Conversion
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -29,6 +33,8 @@ logger = logging.getLogger(__name__)
 
 # Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = numba.njit(error_model="numpy")
+# This one is for helpers that Python code calls too. Those calls run the uncompiled function.
+jitable: Any = extending.register_jitable(error_model="numpy")
 
 # We warn about compilation after this many seconds. Loading cached code takes much less time.
 _QUIET_S = 2.0
@@ -44,7 +50,39 @@ def read_only(ndim: int, dtype: Any = np.float64) -> Any:
 
 def writable(ndim: int, item: Any = types.float64) -> Any:
     """Return the numba type of an array argument that the kernel modifies in place."""
+    item = numba.from_dtype(item) if isinstance(item, np.dtype) else item
     return types.Array(item, ndim, "C")
+
+
+class _Record(types.NamedTuple):
+    """The numba type of a named tuple whose fields are converted like separate arguments.
+
+    Numba's own type needs an exact match, so a read-only field would refuse a writable array.
+    """
+
+    def can_convert_from(self, context: Any, other: Any) -> Any:
+        if getattr(other, "instance_class", None) is not self.instance_class:
+            return None
+        conversions = set(map(context.can_convert, other.types, self.types))
+        return None if conversions & {None, Conversion.unsafe} else Conversion.safe
+
+
+extending.register_model(_Record)(extending.models.TupleModel)
+
+
+def record(kind: Any, **arrays: Any) -> Any:
+    """Return the numba type of an argument of the `NamedTuple` class ``kind``.
+
+    ``arrays`` has the numba type of each array field. Scalar fields follow their annotations.
+    """
+    scalars = {int: types.int64, float: types.float64, bool: types.boolean}
+    hints = get_type_hints(kind).items()
+    return _Record([arrays[name] if name in arrays else scalars[h] for name, h in hints], kind)
+
+
+def record_dtype(kind: Any) -> np.dtype[Any]:
+    """Return the structured dtype of an array whose items have the fields of a `NamedTuple`."""
+    return np.dtype(list(get_type_hints(kind).items()), align=True)
 
 
 def compiled(function: Callable[..., Any], signature: Any) -> Any:
@@ -108,7 +146,7 @@ def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **opti
 
 def _rename(function: Any, signature: Any) -> FunctionType:
     """Copy a function under a name that is unique to its source code and signature."""
-    digest = _digest_sources(function.__code__.co_filename).copy()
+    digest = _digest_sources(function.__module__).copy()
     digest.update(repr(signature).encode())
     copied = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
     copied.__module__ = function.__module__
@@ -118,16 +156,31 @@ def _rename(function: Any, signature: Any) -> FunctionType:
 
 @functools.cache
 def _digest_sources(module: str) -> Any:
-    """Hash the sources in a module's directory and those of the shared kernels.
+    """Hash the source of a module and of all that it imports from its package, recursively.
 
-    Compiled code inlines the functions it calls, so a change to any of them must invalidate the
-    cache.
+    Compiled code contains the functions and constants it uses, so a change to any of them must
+    invalidate the cache.
     """
-    digest = hashlib.sha256()
-    for folder in (Path(module).parent, Path(__file__).parent, Path(__file__).parents[2] / "_loss"):
-        for path in sorted(folder.glob("*.py")):
-            digest.update(path.read_bytes())
+    digest, names = hashlib.sha256(), [module]
+    for name in names:  # The list grows as we iterate.
+        source, imported = _read_module(name)
+        digest.update(source)
+        names += sorted(imported - set(names))
     return digest
+
+
+@functools.cache
+def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
+    """Return a module's source, and the modules of its package that it imports at the top level."""
+    source, imported = Path(inspect.getfile(sys.modules[name])).read_bytes(), set[str]()
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.Import):
+            imported.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            imported.update([node.module], (f"{node.module}.{alias.name}" for alias in node.names))
+    package = name.partition(".")[0]
+    own = (each for each in imported if each.partition(".")[0] == package and each in sys.modules)
+    return source, frozenset(own)
 
 
 @functools.cache

@@ -31,6 +31,9 @@ _MAX_SUBBLOCK_ROWS = 32
 # Rows are converted in pieces of this size, so that the copy stays in the CPU cache.
 _PIECE_BYTES = 512 * 1024
 
+# The rows of an array of moments, shape (4, p). Each is contiguous, for SIMD loads.
+SUM, SUM_SQUARES, MINIMUM, MAXIMUM = range(4)
+
 
 def dense_pieces(
     X: NDArray[np.generic], multiple: int
@@ -60,7 +63,7 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     n_columns = X.shape[1]
     padded = -(-n_columns // LANES) * LANES
     sums = np.zeros((4, padded))
-    sums[2], sums[3] = np.inf, -np.inf
+    sums[MINIMUM], sums[MAXIMUM] = np.inf, -np.inf
     fitting = _SUBBLOCK_VALUES // max(padded, 1) // LANES * LANES
     batch_rows = min(max(fitting, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
@@ -87,7 +90,7 @@ def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
             prefetch(X, index)
         for j in range(0, n_columns, LANES):
             sum1, sum2 = splat(0.0), splat(0.0)
-            lower, upper = load(sums, 2 * padded + j), load(sums, 3 * padded + j)
+            lower, upper = load(sums, MINIMUM * padded + j), load(sums, MAXIMUM * padded + j)
             # Each load reads eight values. Lanes past the last column belong to the next row and
             # are ignored. The last rows are copied to `tail`, to avoid reading out of bounds.
             n_safe = min(stop, (X.size - LANES - j) // n_columns + 1)
@@ -99,10 +102,11 @@ def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
                     tail[k] = X[i, j + k]
                 x, w = load(tail, 0), splat(weight[i] if is_weighted else 1.0)
                 sum1, sum2, lower, upper = _accumulate(x, w, sum1, sum2, lower, upper)
-            store(sums, j, load(sums, j) + sum1)
-            store(sums, padded + j, load(sums, padded + j) + sum2)
-            store(sums, 2 * padded + j, lower)
-            store(sums, 3 * padded + j, upper)
+            at1, at2 = SUM * padded + j, SUM_SQUARES * padded + j
+            store(sums, at1, load(sums, at1) + sum1)
+            store(sums, at2, load(sums, at2) + sum2)
+            store(sums, MINIMUM * padded + j, lower)
+            store(sums, MAXIMUM * padded + j, upper)
 
 
 @inlined

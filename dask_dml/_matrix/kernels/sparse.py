@@ -12,6 +12,7 @@ from numba import types
 from numpy.typing import NDArray
 
 from dask_dml._matrix.kernels.jit import compiled, read_only, writable
+from dask_dml._matrix.kernels.moments import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
 from dask_dml._matrix.kernels.products import complete_gram
 from dask_dml._utils.typing import Array
 
@@ -191,10 +192,10 @@ def _add_moments(
         for at in range(indptr[i], indptr[i + 1]):
             j = np.uint64(indices[at])
             x = np.float64(data[at])
-            moments[0, j] += w * x
-            moments[1, j] += w * (x * x)
-            moments[2, j] = min(moments[2, j], x)
-            moments[3, j] = max(moments[3, j], x)
+            moments[SUM, j] += w * x
+            moments[SUM_SQUARES, j] += w * (x * x)
+            moments[MINIMUM, j] = min(moments[MINIMUM, j], x)
+            moments[MAXIMUM, j] = max(moments[MAXIMUM, j], x)
             count[j] += 1
 
 

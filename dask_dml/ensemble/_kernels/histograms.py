@@ -9,14 +9,21 @@ three. After at most 8,191 samples, the packed sums are flushed to 32-bit histog
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numba import carray, types  # type: ignore[attr-defined]
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import as_pointer, inlined, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.jit import (
+    as_pointer,
+    inlined,
+    lazy_jit,
+    read_only,
+    record,
+    record_dtype,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import prefetch
 
 _FLUSH_SAMPLES, _COUNT_BITS = 8191, 13
@@ -32,6 +39,49 @@ _PREFETCH_DISTANCE = 48
 _ZERO, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
 # The loop over features is unrolled for up to this many features, which makes it faster.
 _UNROLLED = 32
+
+# A histogram has shape (3, bins), so that each kind of sum is contiguous. These are its rows.
+GRADIENTS, HESSIANS, COUNTS = range(3)
+# The samples of a node form two groups: those that were drawn for the tree, and the others.
+IN_BAG, OUT_OF_BAG = range(2)
+
+
+class BlockAddresses(NamedTuple):
+    """The location in memory of the arrays with which one block grows one tree."""
+
+    n_samples: int
+    bins: int  # row-major binned data, shape (n, width)
+    gradients: int  # packed gradients; see `quantize_gradients`
+    sample_indices: int  # shape (n,)
+    # ``spans[node, group]`` is the start and stop of a node's samples in `sample_indices`.
+    spans: int  # shape (nodes, 2, 2)
+    # `partition_samples` accepts the binned data in either memory order. Strides are in bytes.
+    partition_bins: int
+    row_stride: int
+    column_stride: int
+
+
+BLOCK_ADDRESSES = record_dtype(BlockAddresses)
+
+
+class GradientStats(NamedTuple):
+    """Magnitudes of the gradients and hessians, as numbers for one tree or arrays for several."""
+
+    max_gradient: Any
+    max_hessian: Any
+    total_gradient: Any  # sum of the absolute values
+    total_hessian: Any
+    max_hessian_fraction: Any  # largest fractional part, which is 0 if all hessians are integers
+
+    def merge(self, other: Self) -> Self:
+        """Return the statistics of two sets of samples together."""
+        return type(self)(
+            np.maximum(self.max_gradient, other.max_gradient),
+            np.maximum(self.max_hessian, other.max_hessian),
+            self.total_gradient + other.total_gradient,
+            self.total_hessian + other.total_hessian,
+            np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
+        )
 
 
 class GradientScale(NamedTuple):
@@ -54,18 +104,21 @@ class GradientScale(NamedTuple):
         return np.finfo(np.float64).tiny if is_exact else _MIN_QUANTIZATION_STEPS / self.hessian
 
     @classmethod
-    def choose(cls, *gradient_stats: Sequence[float]) -> Self:
+    def choose(cls, stats: GradientStats) -> Self:
         """Choose the scale for one tree from the statistics that `store_gradients` collects."""
-        largest, total, fractional = gradient_stats
-        is_exact = (
-            fractional[1] == 0.0 and largest[1] < 2**_HESSIAN_BITS and total[1] < 2**_SUM_BITS
-        )
+        largest, total = stats.max_hessian, stats.total_hessian
+        is_whole = stats.max_hessian_fraction == 0.0
+        is_exact = is_whole and largest < 2**_HESSIAN_BITS and total < 2**_SUM_BITS
         choices, bits = list[Self](), range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
-        for n_bits in [max(int(largest[1]).bit_length(), 1)] if is_exact else bits:
-            units = largest[1] / (2.0**n_bits - 1.0), total[1] / 2.0 ** (_SUM_BITS - 1)
+        for n_bits in [max(int(largest).bit_length(), 1)] if is_exact else bits:
+            units = largest / (2.0**n_bits - 1.0), total / 2.0 ** (_SUM_BITS - 1)
             hessian = 1.0 if is_exact else _compute_power_of_two(*units)
-            choices.append(cls(_scale_gradients(n_bits, largest[0], total[0]), hessian, n_bits))
-        return max(choices, key=lambda each: min(each[0] * total[0], each[1] * total[1]))
+            gradient = _scale_gradients(n_bits, stats.max_gradient, stats.total_gradient)
+            choices.append(cls(gradient, hessian, n_bits))
+        return max(
+            choices,
+            key=lambda scale: min(scale.gradient * stats.total_gradient, scale.hessian * total),
+        )
 
 
 def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
@@ -87,21 +140,9 @@ def _compute_power_of_two(*units: float) -> float:
     return 2.0 ** -math.frexp(max(units))[1]
 
 
-@lazy_jit(
-    writable(1, types.int32),
-    types.int64,
-    types.uint64,
-    types.float64,
-    types.float64,
-    types.int64,
-)
+@lazy_jit(writable(1, types.int32), types.int64, types.uint64, record(GradientScale))
 def quantize_gradients(
-    memory: NDArray[np.int32],
-    first: int,
-    seed: int,
-    gradient_scale: float,
-    hessian_scale: float,
-    hessian_bits: int,
+    memory: NDArray[np.int32], first: int, seed: int, scale: GradientScale
 ) -> None:
     """Quantise each sample's gradient and hessian, and pack both into one int32.
 
@@ -118,13 +159,13 @@ def quantize_gradients(
         draw = (draw ^ (draw >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
         draw ^= draw >> np.uint64(31)
         up, down = np.int64(draw >> np.uint64(32)), np.int64(draw & np.uint64(0xFFFFFFFF))
-        high = np.floor(np.float64(derivatives[2 * i]) * gradient_scale + up * _DRAW)
-        low = np.floor(np.float64(derivatives[2 * i + 1]) * hessian_scale + down * _DRAW)
-        memory[i] = (np.int64(high) << (hessian_bits + 1)) + np.int64(low)
+        high = np.floor(np.float64(derivatives[2 * i]) * scale.gradient + up * _DRAW)
+        low = np.floor(np.float64(derivatives[2 * i + 1]) * scale.hessian + down * _DRAW)
+        memory[i] = (np.int64(high) << (scale.hessian_bits + 1)) + np.int64(low)
 
 
 @lazy_jit(
-    read_only(2, np.int64),
+    read_only(1, BLOCK_ADDRESSES),
     types.int64,
     types.int64,
     types.int64,
@@ -133,7 +174,7 @@ def quantize_gradients(
     writable(3, types.int32),
 )
 def build_histograms(
-    blocks: NDArray[np.int64],
+    blocks: NDArray[Any],
     width: int,
     n_narrow: int,
     hessian_bits: int,
@@ -143,16 +184,7 @@ def build_histograms(
 ) -> None:
     """Build the histograms of gradients, hessians and sample counts for the ``nodes`` of one tree.
 
-    ``blocks`` has shape (m, 8), with one row per block that holds:
-
-    - 0: the number of samples n;
-    - 1: the address of the binned data, shape (n, width);
-    - 2: the address of the packed gradients (see `quantize_gradients`);
-    - 3: the address of ``sample_indices``, shape (n,);
-    - 4: the address of ``spans``, shape (nodes, 2, 2). The in-bag samples of a node, from which its
-      histogram is built, are ``sample_indices[spans[node, 0, 0] : spans[node, 0, 1]]``;
-    - 5 to 7: the address of the binned data in either memory order, and its row and column strides
-      in bytes. Only `partition_samples` uses these.
+    ``blocks`` holds the `BlockAddresses` of each block. Only in-bag samples are counted.
 
     ``offsets`` holds the index of each feature's first bin in a histogram, followed by the total
     number of bins. The output ``histograms`` has shape (nodes, 3, bins) and is overwritten.
@@ -169,13 +201,13 @@ def build_histograms(
     scratch = np.zeros(starts[n_columns], np.int64)
     for s in range(len(nodes)):
         histograms[s], n_added = 0, 0
-        for block in range(len(blocks)):
-            n_rows = blocks[block, 0]
-            flat = carray(as_pointer(blocks[block, 1]), (n_rows * width,), np.uint8)
-            packed = carray(as_pointer(blocks[block, 2]), (n_rows,), np.int32)
-            sample_indices = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
-            spans = carray(as_pointer(blocks[block, 4]), (nodes[s] + 1, 2, 2), np.int64)
-            first, stop = spans[nodes[s], 0, 0], spans[nodes[s], 0, 1]
+        for block in blocks:
+            n_rows = block.n_samples
+            flat = carray(as_pointer(block.bins), (n_rows * width,), np.uint8)
+            packed = carray(as_pointer(block.gradients), (n_rows,), np.int32)
+            sample_indices = carray(as_pointer(block.sample_indices), (n_rows,), np.int32)
+            spans = carray(as_pointer(block.spans), (nodes[s] + 1, 2, 2), np.int64)
+            first, stop = spans[nodes[s], IN_BAG]
             while first < stop:
                 if n_added == _FLUSH_SAMPLES:
                     _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
@@ -255,7 +287,11 @@ def _unpack(
     """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
     shift = hessian_bits + 1 + 2 * _COUNT_BITS
     mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
-    sum_gradients, sum_hessians, counts = histogram[0], histogram[1], histogram[2]
+    sum_gradients, sum_hessians, counts = (
+        histogram[GRADIENTS],
+        histogram[HESSIANS],
+        histogram[COUNTS],
+    )
     for c in range(len(starts) - 1):
         start, offset = np.uint64(starts[c]), np.uint64(offsets[c])
         for b in range(np.uint64(offsets[c + 1]) - offset):
@@ -266,7 +302,7 @@ def _unpack(
 
 
 @lazy_jit(
-    read_only(2, np.int64),
+    read_only(1, BLOCK_ADDRESSES),
     types.int64,
     read_only(1, np.int64),
     types.int64,
@@ -275,7 +311,7 @@ def _unpack(
     read_only(2, np.uint8),
 )
 def partition_samples(
-    blocks: NDArray[np.int64],
+    blocks: NDArray[Any],
     n_narrow: int,
     n_done: NDArray[np.int64],
     first: int,
@@ -290,21 +326,21 @@ def partition_samples(
     the out-of-bag samples. ``left_masks[i, b]`` is 1 if split i sends bin b of its feature to the
     left. See `Splits` for ``first`` and ``nodes``, and `build_histograms` for ``blocks``.
     """
-    for block in range(len(blocks)):
-        n_rows, last_node = blocks[block, 0], 2 * (first + len(nodes)) + 1
+    for number, block in enumerate(blocks):
+        n_rows, last_node = block.n_samples, 2 * (first + len(nodes)) + 1
         # `quantize_gradients` leaves the second half of the gradient buffer free for scratch use.
-        scratch = carray(as_pointer(blocks[block, 2]), (2 * n_rows,), np.int32)[n_rows:]
-        sample_indices = carray(as_pointer(blocks[block, 3]), (n_rows,), np.int32)
-        spans = carray(as_pointer(blocks[block, 4]), (last_node, 2, 2), np.int64)
-        row_bytes, column_bytes = np.uint64(blocks[block, 6]), np.uint64(blocks[block, 7])
-        for i in range(n_done[block], len(nodes)):
+        scratch = carray(as_pointer(block.gradients), (2 * n_rows,), np.int32)[n_rows:]
+        sample_indices = carray(as_pointer(block.sample_indices), (n_rows,), np.int32)
+        spans = carray(as_pointer(block.spans), (last_node, 2, 2), np.int64)
+        row_bytes, column_bytes = np.uint64(block.row_stride), np.uint64(block.column_stride)
+        for i in range(n_done[number], len(nodes)):
             column, left_mask, child = columns[i], left_masks[i], 2 * (first + i) + 1
             is_wide = column >= n_narrow
             byte_index = 2 * column - n_narrow if is_wide else column
-            start_of_column = blocks[block, 5] + byte_index * blocks[block, 7]
-            bins = carray(as_pointer(start_of_column), (n_rows * blocks[block, 6],), np.uint8)
-            for group in range(2):
-                start, stop = spans[nodes[i], group, 0], spans[nodes[i], group, 1]
+            start_of_column = block.partition_bins + byte_index * block.column_stride
+            bins = carray(as_pointer(start_of_column), (n_rows * block.row_stride,), np.uint8)
+            for group in (IN_BAG, OUT_OF_BAG):
+                start, stop = spans[nodes[i], group]
                 rows = sample_indices[start:stop]
                 # Separate calls let the compiler drop the branch from the common, narrow case.
                 if is_wide:
@@ -313,8 +349,8 @@ def partition_samples(
                     )
                 else:
                     middle = start + _partition(rows, bins, row_bytes, _ZERO, left_mask, scratch)
-                spans[child, group, 0], spans[child, group, 1] = start, middle
-                spans[child + 1, group, 0], spans[child + 1, group, 1] = middle, stop
+                spans[child, group] = start, middle
+                spans[child + 1, group] = middle, stop
 
 
 @inlined

@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
 from dask_dml._utils.typing import Array
+from dask_dml.ensemble._kernels.histograms import GradientStats
+
+# Indices of the two sets of samples in `LossSums.loss` and `LossSums.weight`.
+TRAINING, VALIDATION = range(2)
+
+
+class Derivatives(NamedTuple):
+    """The derivatives in `LossTerms`, transposed to shape (K, m)."""
+
+    gradient: Array
+    hessian: Array
+    coupling: Array  # empty if the outputs are not coupled
 
 
 @lazy_jit(writable(1, types.int32), read_only(2, np.int64), read_only(1), writable(1))
@@ -19,10 +33,11 @@ def add_leaf_values(
 ) -> None:
     """Add each leaf's value to the raw predictions (n,) of the samples in that leaf.
 
-    The samples of leaf s are ``sample_indices[spans[s, 0] : spans[s, 1]]``.
+    ``spans[s]`` is the start and stop of the samples of leaf s in ``sample_indices``.
     """
     for s in range(len(spans)):
-        for k in range(spans[s, 0], spans[s, 1]):
+        start, stop = spans[s]
+        for k in range(start, stop):
             raw_predictions[np.uint64(sample_indices[np.uint64(k)])] += leaf_values[s]
 
 
@@ -40,44 +55,34 @@ def init_sample_indices(draws: NDArray[np.uint8], sample_indices: NDArray[np.int
 
 
 @lazy_jit(
-    read_only(1),
-    read_only(2),
-    read_only(2),
-    read_only(2),
+    record(Derivatives, gradient=read_only(2), hessian=read_only(2), coupling=read_only(2)),
     read_only(1),
     read_only(2, np.uint8),
     types.int64,
     writable(2, types.int32),
-    writable(3),
+    record(GradientStats, **dict.fromkeys(GradientStats._fields, writable(1))),
 )
 def store_gradients(
-    loss: Array,
-    gradient: Array,
-    hessian: Array,
-    coupling: Array,
+    derivatives: Derivatives,
     weight: Array,
     draws: NDArray[np.uint8],
     start: int,
     memory: NDArray[np.int32],
-    gradient_stats: Array,
+    stats: GradientStats,
 ) -> None:
     """Store the weighted gradients and hessians of m samples for every tree being grown.
 
-    The samples start at index ``start`` of the block. The derivatives have shape (K, m);
-    ``coupling`` and ``weight`` may be empty. ``draws`` (parallel trees, n) holds how often each
-    sample of the block was drawn. See `quantize_gradients` for the layout of ``memory``, shape
-    (trees, 2 n).
-
-    ``gradient_stats`` (trees, 3, 2) accumulates three statistics of the gradients and the hessians:
-    the maximum absolute value, the sum of absolute values, and, for hessians only, the largest
-    fractional part, which is 0 if they are all integers.
+    The samples start at index ``start`` of the block, and ``weight`` may be empty. ``draws``
+    (parallel trees, n) holds how often each sample of the block was drawn. See `quantize_gradients`
+    for the layout of ``memory``, shape (trees, 2 n). The samples are also added to ``stats``.
     """
-    n_outputs, derivatives = len(gradient), memory.view(np.float32)
+    gradient, hessian, coupling = derivatives.gradient, derivatives.hessian, derivatives.coupling
+    (n_outputs, n_samples), floats = gradient.shape, memory.view(np.float32)
     for t in range(len(memory)):
         parallel_tree, k = t // n_outputs, t % n_outputs
-        out, drawn = derivatives[t, 2 * start :], draws[parallel_tree, start:]
+        out, drawn = floats[t, 2 * start :], draws[parallel_tree, start:]
         # The statistics are collected in a separate loop, so that this one can be vectorised.
-        for i in range(len(loss)):
+        for i in range(n_samples):
             w = np.float64(drawn[i])
             if len(weight) > 0:
                 w *= weight[i]
@@ -86,29 +91,30 @@ def store_gradients(
                 h -= coupling[k, i] * coupling[k, i]
             out[2 * i], out[2 * i + 1] = w * gradient[k, i], w * h
         max_g, max_h, total_g, total_h, part_h = 0.0, 0.0, 0.0, 0.0, 0.0
-        for i in range(len(loss)):
+        for i in range(n_samples):
             size_g, size_h = np.float64(abs(out[2 * i])), np.float64(out[2 * i + 1])
             part = size_h - np.floor(size_h)
             max_g = size_g if size_g > max_g else max_g
             max_h = size_h if size_h > max_h else max_h
             part_h = part if part > part_h else part_h
             total_g, total_h = total_g + size_g, total_h + size_h
-        gradient_stats[t, 0, 0] = max(gradient_stats[t, 0, 0], max_g)
-        gradient_stats[t, 0, 1] = max(gradient_stats[t, 0, 1], max_h)
-        gradient_stats[t, 1, 0] += total_g
-        gradient_stats[t, 1, 1] += total_h
-        gradient_stats[t, 2, 1] = max(gradient_stats[t, 2, 1], part_h)
+        stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
+        stats.max_hessian[t] = max(stats.max_hessian[t], max_h)
+        stats.total_gradient[t] += total_g
+        stats.total_hessian[t] += total_h
+        stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], part_h)
 
 
-@lazy_jit(read_only(1), read_only(1), read_only(1, np.bool_), types.int64, writable(2))
+@lazy_jit(read_only(1), read_only(1), read_only(1, np.bool_), types.int64, writable(1), writable(1))
 def add_losses(
-    loss: Array, weight: Array, is_validation: NDArray[np.bool_], start: int, losses: Array
+    loss: Array,
+    weight: Array,
+    is_validation: NDArray[np.bool_],
+    start: int,
+    loss_sums: Array,
+    weight_sums: Array,
 ) -> None:
-    """Accumulate weighted losses and weights separately for training and validation samples.
-
-    ``losses`` has shape (2, 2). Its rows are the loss and the weight, and its columns are the
-    training set and the validation set.
-    """
+    """Accumulate weighted losses and weights separately for training and validation samples."""
     total, weights, val_total, val_weights = 0.0, 0.0, 0.0, 0.0
     for i in range(len(loss)):
         w = weight[i] if len(weight) > 0 else 1.0
@@ -116,7 +122,7 @@ def add_losses(
             val_total, val_weights = val_total + w * loss[i], val_weights + w
         else:
             total, weights = total + w * loss[i], weights + w
-    losses[0, 0] += total
-    losses[0, 1] += val_total
-    losses[1, 0] += weights
-    losses[1, 1] += val_weights
+    loss_sums[TRAINING] += total
+    loss_sums[VALIDATION] += val_total
+    weight_sums[TRAINING] += weights
+    weight_sums[VALIDATION] += val_weights

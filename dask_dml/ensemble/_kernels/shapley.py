@@ -2,49 +2,54 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, record, writable
 from dask_dml._matrix.kernels.simd import LANES, load, splat, store, total
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
+from dask_dml.ensemble._kernels.predictions import TREE_ARRAYS, TreeArrays
+
+# These index the two middle axes of the quadrature factors; see `_fill_factors`.
+_LEFT_EARLIER, _LEAVES, _STAYS = range(3)
+_PRODUCT, _CONTRIBUTION = range(2)
+# A split's node, its left child, its feature, and that child's entry in `FeaturePaths.above`. Node
+# indices are relative to the root.
+_SPLIT = np.dtype([(name, np.int64) for name in ("node", "left", "column", "above")], align=True)
 
 
-@lazy_jit(
-    read_only(2, np.int64),
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    read_only(1),
-    writable(1, types.int64),
-    writable(1),
-    writable(1, types.int64),
+class FeaturePaths(NamedTuple):
+    """For each node, how the path from the root uses the feature that its parent splits on."""
+
+    # The nearest ancestor that was also reached by a split on that feature, or else the root.
+    above: NDArray[np.int64]
+    # The product, over the path's splits on that feature, of the fraction of training samples that
+    # followed the path.
+    fractions: Array
+    counts: NDArray[np.int64]  # number of distinct features on the path
+
+
+_FEATURE_PATHS = record(
+    FeaturePaths,
+    above=writable(1, types.int64),
+    fractions=writable(1),
+    counts=writable(1, types.int64),
 )
-def trace_feature_paths(
-    trees: NDArray[np.int64],
-    columns: NDArray[np.int64],
-    children: NDArray[np.int64],
-    weights: Array,
-    above: NDArray[np.int64],
-    fractions: Array,
-    counts: NDArray[np.int64],
-) -> None:
-    """For each node, trace the feature its parent splits on along the path from the root.
 
-    See `Trees` for the input arrays. There are three outputs, with one entry per node:
 
-    - ``above``: the nearest ancestor that was also reached by a split on that feature, or else the
-      root;
-    - ``fractions``: the product, over the path's splits on that feature, of the fraction of
-      training samples that followed the path;
-    - ``counts``: the number of distinct features on the path.
-    """
+@lazy_jit(TREE_ARRAYS, read_only(1), _FEATURE_PATHS)
+def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) -> None:
+    """Fill ``paths``, given the number of training samples in each node."""
+    columns, children = trees.columns, trees.children
+    above, fractions, counts = paths.above, paths.fractions, paths.counts
     parents = np.empty(len(columns), np.int64)
-    for t in range(len(trees)):
-        root = trees[t, 0]
+    for t, root in enumerate(trees.roots):
         above[root], fractions[root], counts[root], parents[root] = root, 1.0, 0, root
-        for node in range(root, trees[t + 1, 0] if t + 1 < len(trees) else len(columns)):
+        for node in range(root, trees.ends[t]):
             if children[node] == node:
                 continue
             last = node
@@ -58,14 +63,7 @@ def trace_feature_paths(
 
 @inlined
 def _fill_factors(
-    first: int,
-    end: int,
-    children: NDArray[np.int64],
-    values: Array,
-    above: NDArray[np.int64],
-    fractions: Array,
-    points: Array,
-    factors: Array,
+    first: int, end: int, trees: TreeArrays, paths: FeaturePaths, points: Array, factors: Array
 ) -> None:
     """Precompute the quadrature factors of each node of a tree, shape (nodes, 3, 2, points).
 
@@ -74,45 +72,33 @@ def _fill_factors(
     has two factors. The first updates the running product over features. The second converts the
     sum over the leaves below the node into the contribution of this feature.
     """
+    children, values = trees.children, trees.values
+    above, fractions, (abscissas, weights) = paths.above, paths.fractions, points
     for node in range(first, end):
         fraction, before = fractions[node], fractions[above[node]]
         value = values[node] if children[node] == node else 1.0
         for q in range(LANES):
-            at, weight, out = points[0, q], points[1, q], factors[node - first]
+            at, weight, out = abscissas[q], weights[q], factors[node - first]
             stayed = before + at * (1.0 - before)
             stays, known = fraction + at * (1.0 - fraction), (1.0 - before) / stayed
-            out[0, 0, q], out[0, 1, q] = value * fraction / before, 0.0
-            out[1, 0, q] = value * fraction * (1.0 - at) / stayed
-            out[1, 1, q] = weight * (-1.0 / (1.0 - at) - known)
-            out[2, 0, q] = value * stays / stayed
-            out[2, 1, q] = weight * ((1.0 - fraction) / stays - known)
+            out[_LEFT_EARLIER, _PRODUCT, q], out[_LEFT_EARLIER, _CONTRIBUTION, q] = (
+                value * fraction / before,
+                0.0,
+            )
+            out[_LEAVES, _PRODUCT, q] = value * fraction * (1.0 - at) / stayed
+            out[_LEAVES, _CONTRIBUTION, q] = weight * (-1.0 / (1.0 - at) - known)
+            out[_STAYS, _PRODUCT, q] = value * stays / stayed
+            out[_STAYS, _CONTRIBUTION, q] = weight * ((1.0 - fraction) / stays - known)
 
 
 @lazy_jit(
-    read_only(2, np.uint8),
-    types.int64,
-    read_only(2, np.int64),
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    read_only(1, np.uint64),
-    read_only(1),
-    read_only(1, np.int64),
-    read_only(1),
-    read_only(2),
-    writable(3),
+    read_only(2, np.uint8), types.int64, TREE_ARRAYS, _FEATURE_PATHS, read_only(2), writable(3)
 )
 def add_shap_values(
     bins: NDArray[np.uint8],
     n_narrow: int,
-    trees: NDArray[np.int64],
-    columns: NDArray[np.int64],
-    bitset_starts: NDArray[np.int64],
-    children: NDArray[np.int64],
-    bitsets: NDArray[np.uint64],
-    values: Array,
-    above: NDArray[np.int64],
-    fractions: Array,
+    trees: TreeArrays,
+    paths: FeaturePaths,
     points: Array,
     shap_values: Array,
 ) -> None:
@@ -122,45 +108,42 @@ def add_shap_values(
     with one factor per feature on the leaf's path. The integrand is a polynomial, so quadrature
     with enough points is exact. ``points`` has shape (2, 8) and holds the abscissas and weights of
     the eight points. All factors are positive, so a feature can be removed from the product by
-    division. See `trace_feature_paths` for ``above`` and ``fractions``.
+    division.
     """
-    max_nodes = 0
-    for t in range(len(trees)):
-        end = trees[t + 1, 0] if t + 1 < len(trees) else len(columns)
-        max_nodes = max(max_nodes, end - trees[t, 0])
+    columns, children, above = trees.columns, trees.children, paths.above
+    bitset_starts, bitsets, max_nodes = trees.bitset_starts, trees.bitsets, 0
+    for t, root in enumerate(trees.roots):
+        max_nodes = max(max_nodes, trees.ends[t] - root)
     factors = np.empty((max_nodes, 3, 2, LANES))
     # In the downward pass, this holds the product over the features on the path to each node. The
     # upward pass replaces it with the sum over the leaves below the node.
     sums = np.ones((max_nodes, LANES))
-    cases = np.full(max_nodes, 2)
-    # Each split has four fields: its node, its left child, its feature, and that child's entry in
-    # `above`. Node indices are relative to the root.
-    splits = np.empty((max_nodes, 4), np.int64)
+    cases, splits = np.full(max_nodes, _STAYS), np.empty(max_nodes, _SPLIT)
     parts, is_used = (
         np.zeros((shap_values.shape[1], LANES)),
         np.empty(shap_values.shape[1], np.bool_),
     )
-    for t in range(len(trees)):
-        root, output, n_splits = trees[t, 0], trees[t, 1], 0
-        end = trees[t + 1, 0] if t + 1 < len(trees) else len(columns)
-        _fill_factors(root, end, children, values, above, fractions, points, factors)
+    for t, root in enumerate(trees.roots):
+        end, output, n_splits = trees.ends[t], trees.outputs[t], 0
+        _fill_factors(root, end, trees, paths, points, factors)
         is_used[:] = False
         for node in range(root, end):
             left = children[node]
             if left != node:
-                splits[n_splits, 0], splits[n_splits, 1] = node - root, left - root
-                splits[n_splits, 2], splits[n_splits, 3] = columns[node], above[left] - root
+                split = splits[n_splits]
+                split.node, split.left = node - root, left - root
+                split.column, split.above = columns[node], above[left] - root
                 is_used[columns[node]] = True
                 n_splits += 1
         used = np.flatnonzero(is_used)
         for i in range(len(shap_values)):
             store(sums, 0, splat(1.0))
             for s in range(n_splits):
-                node, left, column = splits[s, 0], splits[s, 1], splits[s, 2]
+                node, left, column = splits[s].node, splits[s].left, splits[s].column
                 b = get_bin(bins, i, column, n_narrow)
                 word = bitsets[bitset_starts[root + node] + (b >> 6)]
                 goes_left = np.int64(word >> np.uint64(b & 63)) & 1
-                stayed = cases[splits[s, 3]] >> 1
+                stayed = cases[splits[s].above] >> 1
                 one, other = stayed * (1 + goes_left), stayed * (2 - goes_left)
                 cases[left], cases[left + 1] = one, other
                 before, at = load(sums, node * LANES), (6 * left + 2 * one) * LANES
@@ -168,7 +151,7 @@ def add_shap_values(
                 at = (6 * (left + 1) + 2 * other) * LANES
                 store(sums, (left + 1) * LANES, before * load(factors, at))
             for s in range(n_splits - 1, -1, -1):
-                node, left, column = splits[s, 0], splits[s, 1], splits[s, 2]
+                node, left, column = splits[s].node, splits[s].left, splits[s].column
                 one, other = load(sums, left * LANES), load(sums, (left + 1) * LANES)
                 store(sums, node * LANES, one + other)
                 one *= load(factors, (6 * left + 2 * cases[left] + 1) * LANES)

@@ -1,15 +1,24 @@
-"""Kernels that find the best split of each node from its histogram."""
+"""The value of a leaf, and kernels that find the best split of each node from its histogram."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.jit import (
+    inlined,
+    jitable,
+    lazy_jit,
+    read_only,
+    record,
+    record_dtype,
+    writable,
+)
 from dask_dml._utils.typing import Array
+from dask_dml.ensemble._kernels.histograms import COUNTS, GRADIENTS, HESSIANS
 
 # A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right. The best
 # of many candidate subsets looks better than it is, so `_SHRINKAGE` regularises both the score that
@@ -23,35 +32,82 @@ _MIN_SUBSET_SAMPLES = 100
 _FEW_BINS = 5
 
 
+class NodeSums(NamedTuple):
+    """Sums over the samples of a node."""
+
+    sum_gradients: float
+    sum_hessians: float
+    n_samples: float
+
+
+class SplitSettings(NamedTuple):
+    """The settings that all splits of a tree share."""
+
+    gradient_unit: float  # value of one quantisation step
+    hessian_unit: float
+    l2_regularization: float
+    min_samples_leaf: float
+    min_hessian_leaf: float
+
+
+class Features(NamedTuple):
+    """The features that a tree can split on; see `TreeParameters`."""
+
+    offsets: NDArray[np.int64]
+    is_category: NDArray[np.uint8]
+    monotonic_cst: NDArray[np.int64]
+
+
+class SplitInfo(NamedTuple):
+    """The best split of a node. A gain of 0 means that it has none."""
+
+    gain: float
+    column: int
+    left_gradients: float  # The last three fields are the `NodeSums` of the left child.
+    left_hessians: float
+    left_samples: float
+
+
+SPLIT_INFO = record_dtype(SplitInfo)
+
+
+@jitable
+def compute_leaf_value(
+    sum_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
+) -> float:
+    """Return the value of a leaf before the learning rate: a Newton step, clipped to the bounds."""
+    # Conditional expressions instead of branches let the compiler vectorise the caller's loop.
+    value = -sum_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
+    value = value if value > lower else lower
+    return value if value < upper else upper
+
+
 @lazy_jit(
     read_only(3, np.int32),
     read_only(2, np.int64),
     writable(3, types.int32),
-    read_only(1, np.int64),
-    read_only(1, np.uint8),
+    record(
+        Features,
+        offsets=read_only(1, np.int64),
+        is_category=read_only(1, np.uint8),
+        monotonic_cst=read_only(1, np.int64),
+    ),
+    record(SplitSettings),
     read_only(2, np.uint8),
-    read_only(1, np.int64),
     read_only(2),
-    read_only(1),
-    writable(1),
-    writable(1, types.int64),
+    writable(1, SPLIT_INFO),
     writable(2, types.uint8),
-    writable(2),
 )
 def find_best_splits(
     new_histograms: NDArray[np.int32],
     slots: NDArray[np.int64],
     histograms: NDArray[np.int32],
-    offsets: NDArray[np.int64],
-    is_category: NDArray[np.uint8],
+    features: Features,
+    settings: SplitSettings,
     is_allowed: NDArray[np.uint8],
-    monotonic_cst: NDArray[np.int64],
     bounds: Array,
-    settings: Array,
-    gains: Array,
-    columns: NDArray[np.int64],
+    splits: NDArray[Any],
     left_masks: NDArray[np.uint8],
-    left: Array,
 ) -> None:
     """Find the best split of each node in a sequence of sibling pairs.
 
@@ -61,15 +117,12 @@ def find_best_splits(
     on entry, and becomes the sibling's by histogram subtraction. The root has no sibling, so its
     second slot is -1.
 
-    ``settings`` holds the quantisation steps of gradients and hessians, the L2 regularisation, and
-    the minimum sample count and minimum sum of hessians of a child. ``monotonic_cst`` is 1 or -1
-    for features with an increasing or decreasing constraint. Leaf values are clipped to ``bounds``,
-    shape (nodes, 2).
-
-    For each node, the outputs are the gain, the feature, the mask of bins that go left (see
-    `partition_samples`), and the left child's sum of gradients, sum of hessians and sample count.
+    The other arrays have one row per node. ``is_allowed`` marks the features that it may split on,
+    and ``bounds`` holds the lower and upper bound of its leaf values. The outputs are its
+    `SplitInfo` and the mask of the bins that go left; see `partition_samples`.
     """
-    max_bins, node = left_masks.shape[1], np.empty(3)
+    offsets, is_category = features.offsets, features.is_category
+    monotonic_cst, max_bins = features.monotonic_cst, left_masks.shape[1]
     # These arrays hold the cumulative sums over a feature's bins. Array views are created outside
     # the loop over features, because each view costs as much as fifty additions.
     g_below, h_below, n_below = (
@@ -78,41 +131,43 @@ def find_best_splits(
         np.empty(max_bins, np.int32),
     )
     bin_gains = np.empty(max_bins)
-    for s in range(len(gains)):
+    for s in range(len(splits)):
         slot = slots[s // 2, s % 2]
         stored, new = histograms[slot].ravel(), new_histograms[s // 2].ravel()
         # In numba, this loop is several times faster than the equivalent array expression.
         for b in range(len(stored)):
             stored[b] = stored[b] - new[b] if s % 2 else new[b]
         sum_gradients, sum_hessians, counts = (
-            histograms[slot, 0],
-            histograms[slot, 1],
-            histograms[slot, 2],
+            histograms[slot, GRADIENTS],
+            histograms[slot, HESSIANS],
+            histograms[slot, COUNTS],
         )
-        node[0] = sum_gradients[: offsets[1]].sum() * settings[0]
-        node[1] = sum_hessians[: offsets[1]].sum() * settings[1]
-        node[2] = counts[: offsets[1]].sum()
-        limits, left_mask = bounds[s], left_masks[s]
-        gains[s] = 0.0
+        # Every sample is in exactly one bin of the first feature, so those bins give the totals.
+        node = NodeSums(
+            sum_gradients[: offsets[1]].sum() * settings.gradient_unit,
+            sum_hessians[: offsets[1]].sum() * settings.hessian_unit,
+            float(counts[: offsets[1]].sum()),
+        )
+        (lower, upper), split, left_mask = bounds[s], splits[s], left_masks[s]
+        limits, split.gain = (lower, upper), 0.0
         for c in range(len(offsets) - 1):
             if not is_allowed[s, c]:
                 continue
             start, size = offsets[c], offsets[c + 1] - offsets[c]
             if is_category[c]:
-                feature_bins, best = slice(start, start + size), gains[s]
-                gain = _split_categories(
+                feature_bins, best_gain = slice(start, start + size), split.gain
+                _split_categories(
                     sum_gradients[feature_bins],
                     sum_hessians[feature_bins],
                     counts[feature_bins],
                     node,
                     limits,
                     settings,
-                    gains[s],
+                    split,
                     left_mask,
-                    left[s],
                 )
-                if gain > gains[s]:
-                    gains[s], columns[s] = gain, c
+                if split.gain > best_gain:
+                    split.column = c
                 continue
             n_missing = counts[start]
             # Try sending missing values to the right and, if there are any, also to the left.
@@ -138,17 +193,17 @@ def find_best_splits(
                     monotonic_cst[c],
                     bin_gains,
                 )
-                if not _count_larger(bin_gains, size, gains[s]):
+                if not _count_larger(bin_gains, size, split.gain):
                     continue
                 best = 0
                 for b in range(1, size):
-                    if bin_gains[b] > gains[s]:
-                        gains[s], best = bin_gains[b], b
+                    if bin_gains[b] > split.gain:
+                        split.gain, best = bin_gains[b], b
                 if best > 0:
-                    columns[s] = c
-                    left[s, 0] = g_below[best] * settings[0]
-                    left[s, 1] = h_below[best] * settings[1]
-                    left[s, 2] = n_below[best]
+                    split.column = c
+                    split.left_gradients = g_below[best] * settings.gradient_unit
+                    split.left_hessians = h_below[best] * settings.hessian_unit
+                    split.left_samples = n_below[best]
                     # The threshold goes in the middle of a run of empty bins, because new samples
                     # may fall into those bins at prediction time.
                     last = best
@@ -158,7 +213,9 @@ def find_best_splits(
                     left_mask[:] = 0
                     left_mask[1 : best + 1] = 1
                     # If the node saw no missing values, they go to the child with more samples.
-                    goes_left = missing_left if n_missing > 0 else 2.0 * left[s, 2] > node[2]
+                    goes_left = (
+                        missing_left if n_missing > 0 else 2.0 * split.left_samples > node.n_samples
+                    )
                     left_mask[0] = 1 if goes_left else 0
 
 
@@ -168,9 +225,9 @@ def _compute_gains(
     h_below: NDArray[np.int32],
     n_below: NDArray[np.int32],
     size: int,
-    node: Array,
-    limits: Array,
-    settings: Array,
+    node: NodeSums,
+    limits: tuple[float, float],
+    settings: SplitSettings,
     monotonic_cst: int,
     bin_gains: Array,
 ) -> None:
@@ -179,18 +236,16 @@ def _compute_gains(
     The gain is twice the decrease in the objective. It is set to 0 if a child would be too small,
     or if the split would violate the monotonic constraint.
     """
-    G, H, N = node[0], node[1], node[2]
-    g_unit, h_unit, l2 = settings[0], settings[1], settings[2]
-    min_samples, min_hessian, lower, upper = settings[3], settings[4], limits[0], limits[1]
-    parent_loss = G * _compute_leaf_value(G, H, l2, lower, upper)
+    G, H, N = node.sum_gradients, node.sum_hessians, node.n_samples
+    g_unit, h_unit, l2 = settings.gradient_unit, settings.hessian_unit, settings.l2_regularization
+    min_samples, min_hessian = settings.min_samples_leaf, settings.min_hessian_leaf
+    lower, upper = limits
+    parent_loss = G * compute_leaf_value(G, H, l2, lower, upper)
     # Conditional expressions instead of branches let the compiler vectorise this loop.
     for b in range(size):
         g, h, n = g_below[b] * g_unit, h_below[b] * h_unit, np.float64(n_below[b])
-        left, right = -g / (h + l2), (g - G) / (H - h + l2)
-        left = left if left > lower else lower
-        left = left if left < upper else upper
-        right = right if right > lower else lower
-        right = right if right < upper else upper
+        left = compute_leaf_value(g, h, l2, lower, upper)
+        right = compute_leaf_value(G - g, H - h, l2, lower, upper)
         gain = parent_loss - (g * left + (G - g) * right)
         gain = gain if n >= min_samples else 0.0
         gain = gain if N - n >= min_samples else 0.0
@@ -209,35 +264,26 @@ def _count_larger(bin_gains: Array, size: int, threshold: float) -> int:
 
 
 @inlined
-def _compute_leaf_value(
-    sum_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
-) -> Any:
-    """Return the optimal leaf value, ``-sum_gradients / (sum_hessians + l2)``, within bounds."""
-    value = -sum_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
-    value = value if value > lower else lower
-    return value if value < upper else upper
-
-
-@inlined
 def _split_categories(
     gradients: NDArray[np.int32],
     hessians: NDArray[np.int32],
     counts: NDArray[np.int32],
-    node: Array,
-    limits: Array,
-    settings: Array,
-    min_gain: float,
+    node: NodeSums,
+    limits: tuple[float, float],
+    settings: SplitSettings,
+    split: Any,
     left_mask: NDArray[np.uint8],
-    left: Array,
-) -> Any:
-    """Find the best subset of categories to send left, and return its gain.
+) -> None:
+    """Find the best subset of categories to send left.
 
     Categories are sorted by their ratio of gradients to hessians, and the candidate subsets are
-    taken from both ends of that order. If no subset beats ``min_gain``, that value is returned and
-    the outputs are left unchanged.
+    taken from both ends of that order. ``split`` and ``left_mask`` are updated only if a subset
+    has a higher gain than ``split``.
     """
-    G, H, n = node
-    g_unit, h_unit, l2, min_samples, min_hessian = settings
+    G, H, n = node.sum_gradients, node.sum_hessians, node.n_samples
+    g_unit, h_unit, l2 = settings.gradient_unit, settings.hessian_unit, settings.l2_regularization
+    min_samples, min_hessian = settings.min_samples_leaf, settings.min_hessian_leaf
+    lower, upper = limits
     chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
     n_known = 0
@@ -247,11 +293,10 @@ def _split_categories(
             _insert(score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[0], chosen[0])
             _insert(-score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[1], chosen[1])
             n_known += 1
-    parent_loss = G * _compute_leaf_value(G, H, l2, limits[0], limits[1])
+    parent_loss = G * compute_leaf_value(G, H, l2, lower, upper)
     min_step = 0.0
     if len(counts) > _FEW_BINS:
         l2, min_step = l2 + _SHRINKAGE, _MIN_SUBSET_SAMPLES
-    best = min_gain
     for side in range(2):
         g, h, m, tried = 0.0, 0.0, 0.0, 0.0
         for k in range(min(_MAX_LEFT_CATEGORIES, (n_known + 1) // 2)):
@@ -262,16 +307,15 @@ def _split_categories(
             if n - m < max(min_samples, min_step) or H - h < min_hessian:
                 break
             tried = m
-            on_left = _compute_leaf_value(g, h, l2, limits[0], limits[1])
-            on_right = _compute_leaf_value(G - g, H - h, l2, limits[0], limits[1])
+            on_left = compute_leaf_value(g, h, l2, lower, upper)
+            on_right = compute_leaf_value(G - g, H - h, l2, lower, upper)
             gain = parent_loss - (g * on_left + (G - g) * on_right)
-            if gain > best:
-                best = gain
+            if gain > split.gain:
+                split.gain = gain
                 left_mask[:] = 0
                 for j in range(k + 1):
                     left_mask[chosen[side, j]] = 1
-                left[0], left[1], left[2] = g, h, m
-    return best
+                split.left_gradients, split.left_hessians, split.left_samples = g, h, m
 
 
 @inlined

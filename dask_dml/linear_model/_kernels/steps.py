@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, get_type_hints
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 
 from dask_dml._matrix.kernels.elementary import exp, log, twice_artanh
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
@@ -49,14 +49,32 @@ _MIN_SCALE = 1e-9
 _ROWS_AHEAD = 8
 
 
+class StepRows(NamedTuple):
+    """The rows of a block, and the order in which SGD visits them."""
+
+    # The features are in CSR format. For dense rows, `indices` and `indptr` are empty.
+    data: Any
+    indices: Any
+    indptr: Any
+    weight: Array  # empty if the rows are not weighted
+    order: Any  # indices of the rows to visit
+    target: Array  # already permuted into that order
+
+
 @functools.cache
 def stepper(value: Any, index: Any) -> Callable[..., None]:
     """Compile `_run_steps` for the given types of values and column indices."""
-    kinds = {int: types.int64, float: types.float64, bool: types.boolean}
-    rule = types.NamedTuple([kinds[kind] for kind in get_type_hints(StepRule).values()], StepRule)
-    rows = read_only(1, value), read_only(1, index), read_only(1, index), read_only(1), read_only(1)
+    rows = record(
+        StepRows,
+        data=read_only(1, value),
+        indices=read_only(1, index),
+        indptr=read_only(1, index),
+        weight=read_only(1),
+        order=writable(1, types.int64),
+        target=read_only(1),
+    )
     clock = types.float64, types.float64
-    arguments = rule, *rows, writable(1, types.int64), writable(2), *clock, writable(3), writable(1)
+    arguments = record(StepRule), rows, writable(2), *clock, writable(3), writable(1)
     run: Callable[..., None] = compiled(_run_steps, types.void(*arguments))
     return run
 
@@ -164,24 +182,20 @@ def _flush_lazy_updates(
 
 def _run_steps(
     rule: StepRule,
-    data: Any,
-    indices: Any,
-    indptr: Any,
-    target: Array,
-    weight: Array,
-    order: Array,
+    rows: StepRows,
     class_weight: Array,
     clock: float,
     pace: float,
     state: Array,
     losses: Array,
 ) -> None:
-    """Take one step per mini-batch of the rows in `order`, updating `state` in place.
+    """Take one step per mini-batch of the rows, updating `state` in place.
 
     `clock` is the index of the first step. It determines the step size, and advances by `pace` per
-    step. `target` is already permuted into the order of the steps. For dense rows, `indices` and
-    `indptr` are empty. See `StepRequest` for the other arguments.
+    step. See `StepRequest` for the other arguments.
     """
+    data, indices, indptr = rows.data, rows.indices, rows.indptr
+    weight, order, target = rows.weight, rows.order, rows.target
     theta, n_outputs, n_columns = state[0], state.shape[1], state.shape[2] - 1
     n_averages, n_l1_tables = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
     theta_sum, velocity = state[n_averages], state[len(state) - 1]

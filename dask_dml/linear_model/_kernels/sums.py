@@ -23,14 +23,14 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
+from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
 from dask_dml._matrix.kernels.moments import dense_pieces
 from dask_dml._matrix.kernels.products import add_tile
 from dask_dml._matrix.kernels.simd import (
@@ -57,6 +57,34 @@ _WIDE_BYTES = 512 * 1024
 _ROWS_AHEAD = 64
 
 
+class _DenseRows(NamedTuple):
+    """A contiguous piece of a block."""
+
+    X: Any
+    target: Any
+    weight: Array  # empty if the rows are not weighted
+    first_subblock: int  # index of the piece's first sub-block within the block
+
+
+class _Plan(NamedTuple):
+    """What `_add_sums` computes, and how it divides the rows."""
+
+    n_terms: int  # number of coefficients per output, before padding
+    has_width: bool  # whether the last term is the width of the loss
+    is_wide: bool  # whether the rows are read in place instead of being copied into panels
+    max_rows: int  # number of rows per sub-block
+    gram_rows: int  # number of rows per sub-block that the Gram matrices use
+    pairs: NDArray[np.int64]  # the two outputs of each Gram matrix
+
+
+class _Sums(NamedTuple):
+    """The arrays that `_add_sums` adds to. Their terms are padded to a multiple of eight."""
+
+    loss: Array  # shape (1,)
+    gradient: Array  # shape (K, terms)
+    grams: Array  # upper triangles, shape (pairs, terms, terms); empty if they are not needed
+
+
 def sum_rows(
     loss: CompiledLoss,
     theta: Array,
@@ -76,19 +104,19 @@ def sum_rows(
     padded = theta.shape[1]
     pairs = np.array(output_pairs(n_outputs, loss.is_coupled), np.int64)
     grams = np.zeros((len(pairs) if gram_fraction else 0, padded, padded))
-    loss_sum, gradient = np.zeros(1), np.zeros_like(theta)
+    sums = _Sums(np.zeros(1), np.zeros_like(theta), grams)
     # Copying wide rows does not pay off if they are read only for one score and one gradient.
     is_wide = not gram_fraction and n_outputs == 1 and not loss.has_width and padded > _WIDE_TERMS
     fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // (8 * (padded + 3 * n_outputs))
     max_rows = min(max(fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
     gram_rows = math.ceil(gram_fraction * max_rows)
     values = np.require(target, np.int32 if target.dtype == np.int32 else np.float64, ["C", "A"])
-    function = loss.evaluate, loss.parameters, loss.has_width
+    plan = _Plan(n_terms, loss.has_width, is_wide, max_rows, gram_rows, pairs)
     for rows, piece in dense_pieces(X, max_rows):
-        given = piece, values[rows], np.empty(0) if weight is None else weight[rows]
-        sizes = n_terms, max_rows, gram_rows, rows.start // max_rows
+        piece_weight = np.empty(0) if weight is None else weight[rows]
+        given = _DenseRows(piece, values[rows], piece_weight, rows.start // max_rows)
         kernel = _summing_kernel(piece.dtype, values.dtype)
-        kernel(*function, *given, theta, center, *sizes, is_wide, pairs, loss_sum, gradient, grams)
+        kernel(loss.evaluate, loss.parameters, given, theta, center, plan, sums)
     gram = None
     if gram_fraction:
         n_whole, n_left = divmod(len(X), max_rows)
@@ -98,7 +126,7 @@ def sum_rows(
             for (k, j), upper in zip(pairs, grams, strict=True)
         }
         gram = join_outputs(whole, n_outputs, n_terms) * (len(X) / max(n_used, 1))
-    return float(loss_sum[0]), np.ascontiguousarray(gradient[:, :n_terms]), gram
+    return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
 
 
 def score_columns(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
@@ -128,12 +156,13 @@ def _pad(rows: Array) -> Array:
 
 @functools.cache
 def _summing_kernel(dtype: Any, target_dtype: Any) -> Any:
-    count = types.int64
-    loss = types.FunctionType(SIGNATURE), writable(1), types.boolean
-    rows = read_only(2, dtype), read_only(1, target_dtype), read_only(1)
-    sizes = count, count, count, count, types.boolean
-    sums = read_only(2, np.int64), writable(1), writable(2), writable(3)
-    return compiled(_add_sums, types.void(*loss, *rows, writable(2), writable(1), *sizes, *sums))
+    loss = types.FunctionType(SIGNATURE), writable(1)
+    rows = record(
+        _DenseRows, X=read_only(2, dtype), target=read_only(1, target_dtype), weight=read_only(1)
+    )
+    plan = record(_Plan, pairs=read_only(2, np.int64))
+    sums = record(_Sums, loss=writable(1), gradient=writable(2), grams=writable(3))
+    return compiled(_add_sums, types.void(*loss, rows, writable(2), writable(1), plan, sums))
 
 
 @functools.cache
@@ -145,22 +174,16 @@ def _column_kernel(function: Callable[..., None], dtype: Any) -> Any:
 def _add_sums(
     evaluate: Any,
     parameters: Array,
-    has_width: bool,
-    X: Any,
-    target: Any,
-    weight: Array,
+    rows: _DenseRows,
     theta: Array,
     center: Array,
-    n_terms: int,
-    max_rows: int,
-    gram_rows: int,
-    first_subblock: int,
-    is_wide: bool,
-    pairs: Any,
-    loss_sum: Array,
-    gradient: Array,
-    grams: Array,
+    plan: _Plan,
+    sums: _Sums,
 ) -> None:
+    X, target, weight = rows.X, rows.target, rows.weight
+    n_terms, has_width, is_wide = plan.n_terms, plan.has_width, plan.is_wide
+    max_rows, pairs = plan.max_rows, plan.pairs
+    loss_sum, gradient, grams = sums.loss, sums.gradient, sums.grams
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
@@ -213,12 +236,12 @@ def _add_sums(
             gradient += part
         else:
             _add_gradient(panels, residuals, whole, gradient)
-        n_in_gram = min(gram_rows, m)
+        n_in_gram = min(plan.gram_rows, m)
         # A multiplicative hash of the sub-block's index picks the first row for the Gram matrix.
-        draw = (first_subblock + start // max_rows) * 2654435761 % 4294967296 // 65536
+        draw = (rows.first_subblock + start // max_rows) * 2654435761 % 4294967296 // 65536
         first = draw % (m - n_in_gram + 1)
         for number in range(len(grams)):
-            k, j = pairs[number, 0], pairs[number, 1]
+            k, j = pairs[number]
             for i in range(m):
                 factors[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
             if len(weight):

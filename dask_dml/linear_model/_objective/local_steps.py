@@ -89,7 +89,7 @@ class StepRequest(EncodedQuery[StepSums]):
         self, rule: StepRule, block: EncodedBlock, order: NDArray[np.int64], state: Array
     ) -> Array:
         """Run SGD over the rows in `order`, updating `state` in place; return the mean losses."""
-        from dask_dml.linear_model._kernels.steps import stepper
+        from dask_dml.linear_model._kernels.steps import StepRows, stepper
 
         data, indices, indptr = _to_kernel_arrays(block.X)
         target = block.target[order].astype(np.float64)
@@ -100,8 +100,8 @@ class StepRequest(EncodedQuery[StepSums]):
         )
         losses = np.zeros(state.shape[1])
         take_steps = stepper(data.dtype, indices.dtype)
-        rows = data, indices, indptr, target, weight, order
-        take_steps(rule, *rows, self.class_weight, *clock, state, losses)
+        rows = StepRows(data, indices, indptr, weight, order, target)
+        take_steps(rule, rows, self.class_weight, *clock, state, losses)
         return losses / max(len(order), 1)
 
 
