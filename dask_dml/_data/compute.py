@@ -7,26 +7,22 @@ from __future__ import annotations
 
 import logging
 import operator
-import pickle
 import time
 import uuid
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial, reduce
-from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import cloudpickle
 import dask
 from dask.base import get_scheduler, unpack_collections
-from dask.core import flatten
 from dask.delayed import delayed
-from dask.optimization import cull
-from dask.task_spec import List, Task, TaskRef
 
+from dask_dml._data.packing import packed_tasks
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 from dask_dml.errors import ClusterError, NoWorkersError
 
@@ -153,79 +149,6 @@ def wait_for_workers(
     finally:
         keepalive.release()
     logger.warning("Workers are available: continuing")
-
-
-C = TypeVar("C")
-
-_PACKAGE = __name__.partition(".")[0].encode()
-# Every thread of a worker imports these modules first, in this order. Two threads that import the
-# modules of a package in different orders can deadlock, which Python resolves by handing one of
-# them a partially initialised module.
-FIRST_IMPORTED = (
-    "dask_dml",
-    "dask_dml._base.runtime",
-    "scipy.sparse",
-    "dask_dml.linear_model._kernels",
-    "dask_dml._distributed.faults.worker_plugins",
-    "dask_dml._distributed.block_manager",
-)
-
-
-class _Call:
-    """An object that unpickles to the result of calling ``function(*arguments)``."""
-
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        return self._call
-
-
-def packed_function(function: Callable[..., Any]) -> bytes:
-    """Pickle one of our functions so that it can be unpickled safely during concurrent imports."""
-    modules = [_Call(import_module, name) for name in FIRST_IMPORTED]
-    return pickle.dumps(_Call(operator.getitem, [*modules, function], -1))
-
-
-def run_packed(packed: bytes, values: Sequence[Any]) -> Any:
-    """Unpickle a packed task on a worker, and run it with the values of its dependencies."""
-    task, names = cloudpickle.loads(packed)
-    return task(dict(zip(names, values, strict=True)))
-
-
-_RUN_PACKED = packed_function(run_packed)
-
-
-def packed_tasks(collections: Sequence[C]) -> list[C]:
-    """Return equivalent dask collections in which every task that uses this package is packed.
-
-    The scheduler unpickles the graphs it receives, so it normally needs every package they refer
-    to. A packed task is an opaque byte string that only the worker unpickles. Keys are unchanged.
-    """
-    lazy: Sequence[Any] = collections
-    graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
-    tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
-    keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
-    # An optimised graph omits the keys of persisted data, since the scheduler already has them.
-    needed, _ = cull(tasks, [key for key in keys if key in tasks])
-    packed = {key: _pack_task(key, task) for key, task in needed.items()}
-    rebuilt = []
-    for each in lazy:
-        rebuild, arguments = each.__dask_postpersist__()
-        rebuilt.append(rebuild(packed, *arguments))
-    return rebuilt
-
-
-def _pack_task(key: Hashable, task: Any) -> Any:
-    if type(task) is not Task:
-        return task
-    buffers: list[Any] = []
-    if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
-        return task
-    names = tuple(task.dependencies)
-    packed = cloudpickle.dumps((task, names))
-    opened = Task(None, pickle.loads, _RUN_PACKED)
-    return Task(key, operator.call, opened, packed, List(*map(TaskRef, names)))
 
 
 THIS_PROCESS = "this process"

@@ -15,8 +15,9 @@ from distributed import Client
 from distributed.diagnostics.plugin import SchedulerPlugin
 from distributed.scheduler import Scheduler
 
-from dask_dml._data.compute import WORKER_WAIT_S, packed_function
+from dask_dml._data.compute import WORKER_WAIT_S
 from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.packing import packed_function
 from dask_dml._data.parties.federated_dataset import party_worker_addresses
 from dask_dml._data.parties.join import PartyReader
 from dask_dml._data.zarr.locations import is_process_local, resolve_location

@@ -1,8 +1,6 @@
 """Submits tasks to the workers that a fit may use.
 
-A task's function and arguments are sent as opaque bytes that only the worker unpickles, because the
-scheduler may not have this package installed; see `dask_dml._data.compute`. Futures among the
-arguments are passed separately, so that Dask can see the task's dependencies.
+Tasks are packed, because the scheduler may not have this package; see `dask_dml._data.packing`.
 
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
 are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
@@ -11,22 +9,17 @@ which are distinguished by two more numbers.
 
 from __future__ import annotations
 
-import io
 import itertools
-import operator
-import pickle
 import uuid
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-import cloudpickle
 import dask
 from dask.delayed import Delayed
-from dask.task_spec import Task
 from distributed import Client, Future, futures_of
 
-from dask_dml._data.compute import packed_function, packed_tasks
+from dask_dml._data.packing import pack_call, packed_tasks
 from dask_dml._distributed.faults.policy import Restriction
 
 T = TypeVar("T")
@@ -71,39 +64,6 @@ def keep_value(value: T) -> T:
     return value
 
 
-class _Packer(cloudpickle.Pickler):
-    """A pickler that replaces each future by an index and collects the futures."""
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
-        self.futures: dict[Hashable, tuple[int, Future[Any]]] = {}
-
-    def persistent_id(self, value: Any) -> int | None:
-        if not isinstance(value, Future):
-            return None
-        return self.futures.setdefault(value.key, (len(self.futures), value))[0]
-
-
-class _Unpacker(pickle.Unpickler):
-    """An unpickler that replaces the indices written by `_Packer` with the futures' values."""
-
-    def __init__(self, packed: bytes, values: Sequence[Any]) -> None:
-        super().__init__(io.BytesIO(packed))
-        self._values = values
-
-    def persistent_load(self, number: int) -> Any:
-        return self._values[number]
-
-
-def call_packed(packed: bytes, values: Sequence[Any]) -> Any:
-    """Unpickle and call a function on a worker. ``values`` replace the futures in its arguments."""
-    function, arguments = _Unpacker(packed, values).load()
-    return function(*arguments)
-
-
-_CALL_PACKED = packed_function(call_packed)
-
-
 class TaskSubmitter:
     """Submits the tasks of one run."""
 
@@ -131,15 +91,9 @@ class TaskSubmitter:
         Dask may move the task to another worker unless the fit is restricted to certain workers or
         ``is_owned`` is true, which means that the task uses data that must stay with its party.
         """
-        file = io.BytesIO()
-        packer = _Packer(file)
-        packer.dump((function, arguments))
-        futures = [future for _, future in packer.futures.values()]
-        opened = Task(None, pickle.loads, _CALL_PACKED)
+        call = pack_call(function, arguments, Future)
         with self._restrict(worker, is_owned):
-            future: Future[T] = self._client.submit(
-                operator.call, opened, file.getvalue(), futures, key=key, pure=False
-            )
+            future: Future[T] = self._client.submit(*call, key=key, pure=False)
         return future
 
     def add_up(

@@ -1,12 +1,16 @@
-"""Unpickling packed tasks on a worker that has just started."""
+"""Packed tasks, which a scheduler without this package can forward to its workers."""
 
 from __future__ import annotations
 
+import io
+import pickle
 import subprocess
 import sys
 
-from dask_dml._data.compute import FIRST_IMPORTED, packed_function
-from dask_dml._distributed.tasks import call_packed
+import dask
+
+from dask_dml._data.packing import FIRST_IMPORTED, call_packed, packed_function, packed_tasks
+from dask_dml._distributed.tasks import keep_value
 
 # A worker that has just started: one thread imports the package, another is given a task of it.
 WORKER = """
@@ -44,3 +48,16 @@ def test_a_task_can_be_unpickled_while_another_thread_imports_the_package():
     command = [sys.executable, "-c", WORKER, packed_function(call_packed).hex(), *FIRST_IMPORTED]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_packed_graph_gives_the_same_result_without_naming_the_package():
+    first, second = dask.delayed(int)("1"), dask.delayed(keep_value)(2)
+    (packed,) = packed_tasks([dask.delayed(keep_value)({"a": [first, second], "b": first})])
+    assert packed.compute(scheduler="sync") == {"a": [1, 2], "b": 1}
+
+    class SchedulerUnpickler(pickle.Unpickler):
+        def find_class(self, module, name):
+            assert not module.startswith("dask_dml")
+            return super().find_class(module, name)
+
+    assert len(SchedulerUnpickler(io.BytesIO(pickle.dumps(dict(packed.dask)))).load()) == 3

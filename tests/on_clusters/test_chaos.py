@@ -22,7 +22,7 @@ from support.namespaces import ip, network_namespace
 
 import dask_dml as dml
 from dask_dml import chaos
-from dask_dml._data.compute import FIRST_IMPORTED
+from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml.chaos import compare
 
 LAYOUTS = {

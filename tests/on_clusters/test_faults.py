@@ -18,7 +18,7 @@ from support import clusters
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml._data.compute import FIRST_IMPORTED
+from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._engine.fault_events import TOPIC
 from dask_dml._engine.loop import RoundEnded
 

@@ -19,7 +19,8 @@ from distributed.protocol.pickle import dumps
 
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.transport.sockets import TCPTransport
-from dask_dml._data.compute import FIRST_IMPORTED, make_interrupt_guard
+from dask_dml._data.compute import make_interrupt_guard
+from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._distributed.faults.preemption import PreemptionWatch
 from dask_dml._distributed.rpc import (
     ResidentShards,

@@ -1,0 +1,135 @@
+"""Packs tasks into opaque bytes that only the worker unpickles.
+
+The scheduler unpickles the graphs that it receives, so it normally needs every package they refer
+to. Packing lets a fit run on a cluster whose scheduler does not have this package.
+"""
+
+from __future__ import annotations
+
+import io
+import operator
+import pickle
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, TypeVar
+
+import cloudpickle
+from dask.core import flatten
+from dask.optimization import cull
+from dask.task_spec import List, Task, TaskRef
+
+C = TypeVar("C")
+
+_PACKAGE = __name__.partition(".")[0].encode()
+# Every thread of a worker imports these modules first, in this order. Two threads that import the
+# modules of a package in different orders can deadlock, which Python resolves by handing one of
+# them a partially initialised module.
+FIRST_IMPORTED = (
+    "dask_dml",
+    "dask_dml._base.runtime",
+    "scipy.sparse",
+    "dask_dml.linear_model._kernels",
+    "dask_dml._distributed.faults.worker_plugins",
+    "dask_dml._distributed.block_manager",
+)
+
+
+class _Call:
+    """An object that unpickles to the result of calling ``function(*arguments)``."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        return self._call
+
+
+def packed_function(function: Callable[..., Any]) -> bytes:
+    """Pickle one of our functions so that it can be unpickled safely during concurrent imports."""
+    modules = [_Call(import_module, name) for name in FIRST_IMPORTED]
+    return pickle.dumps(_Call(operator.getitem, [*modules, function], -1))
+
+
+class _Packer(cloudpickle.Pickler):
+    """A pickler that collects the references to other tasks and replaces each by its index."""
+
+    def __init__(self, file: io.BytesIO, reference_type: type[Any]) -> None:
+        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
+        self._reference_type = reference_type
+        self.references: dict[Hashable, tuple[int, Any]] = {}
+
+    def persistent_id(self, value: Any) -> int | None:
+        if not isinstance(value, self._reference_type):
+            return None
+        return self.references.setdefault(value.key, (len(self.references), value))[0]
+
+
+class _Unpacker(pickle.Unpickler):
+    """An unpickler that replaces the indices written by `_Packer` with the tasks' results."""
+
+    def __init__(self, packed: bytes, values: Sequence[Any]) -> None:
+        super().__init__(io.BytesIO(packed))
+        self._values = values
+
+    def persistent_load(self, index: int) -> Any:
+        return self._values[index]
+
+
+def call_packed(packed: bytes, values: Sequence[Any]) -> Any:
+    """Unpickle and call a function on a worker, given the results of the tasks it refers to."""
+    function, arguments = _Unpacker(packed, values).load()
+    return function(*arguments)
+
+
+_CALL_PACKED = packed_function(call_packed)
+
+
+def pack_call(
+    function: Callable[..., Any], arguments: Sequence[Any], reference_type: type[Any]
+) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
+    """Return the function and the three arguments of a task that makes the given call.
+
+    Instances of ``reference_type``, at any depth in ``arguments``, stand for the result of the task
+    that their ``key`` names. They are left unpacked in the last argument, so that Dask can see the
+    task's dependencies.
+    """
+    file = io.BytesIO()
+    packer = _Packer(file, reference_type)
+    packer.dump((function, arguments))
+    references = [reference for _, reference in packer.references.values()]
+    return operator.call, Task(None, pickle.loads, _CALL_PACKED), file.getvalue(), references
+
+
+def packed_tasks(collections: Sequence[C]) -> list[C]:
+    """Return dask collections with the same keys, in which tasks of this package are packed."""
+    lazy: Sequence[Any] = collections
+    graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
+    tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}
+    keys = (key for each in lazy for key in flatten(each.__dask_keys__()))
+    # An optimised graph omits the keys of persisted data, since the scheduler already has them.
+    needed, _ = cull(tasks, [key for key in keys if key in tasks])
+    packed = {key: _pack_task(key, task) for key, task in needed.items()}
+    rebuilt = []
+    for each in lazy:
+        rebuild, arguments = each.__dask_postpersist__()
+        rebuilt.append(rebuild(packed, *arguments))
+    return rebuilt
+
+
+@dataclass(frozen=True)
+class _Dependency:
+    """A reference to another task's result. Unlike `TaskRef`, it never occurs inside a task."""
+
+    key: Any
+
+
+def _pack_task(key: Hashable, task: Any) -> Any:
+    if type(task) is not Task:
+        return task
+    buffers: list[Any] = []
+    if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
+        return task
+    values = {name: _Dependency(name) for name in task.dependencies}
+    call, unpack, packed, dependencies = pack_call(task, [values], _Dependency)
+    return Task(key, call, unpack, packed, List(*(TaskRef(each.key) for each in dependencies)))
