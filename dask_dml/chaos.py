@@ -14,7 +14,7 @@ from typing import Any, Self
 from dask.tokenize import tokenize
 from distributed import Client
 
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 from distributed import Worker, get_worker, secede
-from distributed.comm.addressing import get_address_host
+from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.membership import (
     RENDEZVOUS,
@@ -32,6 +32,7 @@ from dask_dml._asynchronous.membership import (
 )
 from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
+from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.query import Block, Executor, Query, RoundResult, ShardResult, Stopwatch
 from dask_dml.errors import ClusterError, StaleRunError, TransportError
@@ -67,15 +68,12 @@ class ClusterNetwork:
         return endpoint, partial(self._ask_rendezvous, worker)
 
     def _ask_rendezvous(self, worker: Worker, message: Message, timeout_s: float) -> Message | None:
-        loop: Any = worker.loop
-        if loop.asyncio_loop.is_closed():
+        if is_loop_closed(worker):
             return Message("unknown")
-        request = worker.scheduler.dml_directory(
-            run=self.run, phase=self.phase, message=encode(message)
+        request = call_scheduler(
+            worker, "dml_directory", run=self.run, phase=self.phase, message=encode(message)
         )
-        future = asyncio.run_coroutine_threadsafe(
-            asyncio.wait_for(request, timeout_s), loop.asyncio_loop
-        )
+        future = in_loop(worker, asyncio.wait_for(request, timeout_s))
         try:
             reply = future.result()
         except (TimeoutError, OSError):

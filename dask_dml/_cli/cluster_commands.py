@@ -18,9 +18,7 @@ from typing import Any, TypeAlias
 import click
 import numpy as np
 from dask.utils import format_bytes
-from distributed import Client, Worker
-from distributed.comm.core import connect
-from distributed.versions import get_versions
+from distributed import Client, Worker, connect
 
 from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import (
@@ -32,7 +30,7 @@ from dask_dml._cli.common import (
     use_cluster,
     wants_json,
 )
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers, get_versions, is_connected
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._distributed.client import SCHEDULER_ERRORS, current_client
@@ -338,7 +336,7 @@ def _read_events(client: Client, follow: bool) -> Iterator[Mapping[str, Any]]:
     This polls, because a subscription takes effect after a delay and would miss events.
     """
     last_s = 0.0
-    while client.status == "running":
+    while is_connected(client):
         try:
             events = client.get_events(TOPIC)
         except OSError:

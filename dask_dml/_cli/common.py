@@ -12,8 +12,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 import click
-from distributed import CancelledError, Client, KilledWorker, LocalCluster
-from distributed.security import Security
+from distributed import CancelledError, Client, KilledWorker, LocalCluster, Security
 
 from dask_dml._engine.blas import blas_environment
 from dask_dml._utils.display import plain_json

@@ -1,7 +1,4 @@
-"""Run tasks on the workers of the current client, or on threads of this process.
-
-This module only calls methods on client objects, so it does not have to import `distributed`.
-"""
+"""Run tasks on the workers of the current client, or on threads of this process."""
 
 from __future__ import annotations
 
@@ -22,6 +19,7 @@ import dask
 from dask.base import get_scheduler, unpack_collections
 from dask.delayed import delayed
 
+from dask_dml._compat.distributed import address_of, client_of, fetch_workers, run_without_waiting
 from dask_dml._data.packing import packed_tasks
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 from dask_dml.errors import ClusterError, NoWorkersError
@@ -178,18 +176,7 @@ def cluster_client() -> Any | None:
     except RuntimeError as error:
         # Dask rejects an asynchronous client in its event loop, but its error suggests no fix.
         raise ClusterError(ASYNCHRONOUS) from error
-    # For a distributed client, `get_scheduler` returns a bound method of that client.
-    client: Any = getattr(scheduler, "__self__", None)
-    return client if hasattr(client, "scheduler_info") else None
-
-
-def fetch_workers(client: Any) -> dict[str, dict[str, Any]]:
-    """Fetch the scheduler's information about each worker, keyed by address."""
-    # `client.scheduler_info` has a race: a background refresh, which omits the workers, can
-    # overwrite the result before we read it.
-    identity = client.sync(client.scheduler.identity, n_workers=-1)
-    workers: dict[str, dict[str, Any]] = identity["workers"]
-    return workers
+    return client_of(scheduler)
 
 
 def make_interrupt_guard() -> Callable[[Any], None]:
@@ -224,10 +211,9 @@ def using_cluster() -> Iterator[Any | None]:
         return
     keepalive = submit_keepalive(client)
     try:
-        address = client.scheduler.address
+        address = address_of(client)
         wait_for_workers(client, lambda: detect_shortage(fetch_workers(client), address))
-        # We do not wait for this call to finish, because a worker may hang.
-        client.loop.add_callback(client.run, make_interrupt_guard(), on_error="ignore")
+        run_without_waiting(client, make_interrupt_guard())
         yield client
     finally:
         keepalive.release()

@@ -16,6 +16,10 @@ from contextvars import ContextVar
 from typing import Any, TypeAlias
 from uuid import uuid4
 
+from distributed import default_client, get_worker
+
+from dask_dml._compat.distributed import warn_clients
+
 _TOPIC = "dml-unread"
 # Maximum number of columns to list in one warning.
 _MAX_LISTED_COLUMNS = 20
@@ -153,8 +157,6 @@ def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _Fi
 
 def _subscribe() -> None:
     """Subscribe the current client to the findings that its workers report."""
-    from distributed import default_client
-
     try:
         client = default_client()
     except ValueError:
@@ -172,9 +174,6 @@ def _handle_event(event: tuple[float, Any]) -> None:
 
 def _current_worker() -> Any | None:
     """Return the worker that is running the current task, or None outside a task."""
-    # The import is deferred because it takes half a second the first time.
-    from distributed import get_worker
-
     try:
         return get_worker()
     except ValueError:
@@ -204,7 +203,4 @@ def _warn(message: str, caller: tuple[str, int]) -> None:
         # `warnings.warn` records every distinct message, which would leak memory in a web service.
         warnings.warn_explicit(message, UserWarning, *caller)
         return
-    # `distributed.warn` also warns on the worker, which may share the client's terminal.
-    from distributed.protocol.pickle import dumps
-
-    worker.log_event("warn", {"message": dumps(message), "category": dumps(UserWarning)})
+    warn_clients(worker, message)

@@ -23,6 +23,7 @@ from weakref import WeakSet, proxy
 from dask.delayed import Delayed
 from distributed import Future, futures_of, get_worker
 
+from dask_dml._compat.distributed import address_of
 from dask_dml._data.block_source import (
     READ_AHEAD,
     WHOLE,
@@ -42,7 +43,6 @@ from dask_dml._data.block_source import (
 from dask_dml._distributed.client import wait_for_futures
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
-from dask_dml._distributed.worker_registry import address_of
 from dask_dml._engine.query import Node, Query, ShardResult, Step, cut_block, open_block
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml.errors import ClusterError

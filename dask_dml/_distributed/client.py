@@ -8,37 +8,22 @@ keeps the futures in those frames, and hence their data, alive until the garbage
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Iterator
+from collections.abc import Collection
 from concurrent.futures import CancelledError
-from concurrent.futures import Future as ThreadFuture
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
 
 from distributed import Client, Future, default_client, get_worker, wait
 
+from dask_dml._compat.distributed import in_loop, is_connected
+
 T = TypeVar("T")
 
 # Exceptions raised when the scheduler rejects plugins, lacks a package or is unreachable, or when
 # the client is closed.
 SCHEDULER_ERRORS = (ImportError, AttributeError, ValueError, TypeError, RuntimeError, OSError)
-# Interval at which the client batches outgoing messages, in seconds. Dask's default is 0.01.
-_BATCH_INTERVAL_S = 0.001
-
-
-@contextmanager
-def shorten_batch_interval(client: Client) -> Iterator[None]:
-    """Shorten the client's message batching interval, which adds latency to every round."""
-    stream: Any = client.scheduler_comm
-    original_s = stream.interval
-    stream.interval = min(original_s, _BATCH_INTERVAL_S)
-    try:
-        yield
-    finally:
-        # If several fits share the client, the one that changed the interval restores it.
-        if original_s > _BATCH_INTERVAL_S:
-            stream.interval = original_s
 
 
 def current_client() -> Client | None:
@@ -71,17 +56,6 @@ def import_on_scheduler(client: Client, module: str) -> Any:
     seconds. When this is called from the client's event loop, the result must be awaited.
     """
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
-
-
-def in_loop(client: Client, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
-    """Schedule a coroutine on the client's event loop and return its future."""
-    loop: Any = client.loop
-    return asyncio.run_coroutine_threadsafe(coroutine, loop.asyncio_loop)
-
-
-def is_connected(client: Client) -> bool:
-    """Whether a client is connected to a scheduler."""
-    return bool(client.status == "running")
 
 
 def require_connection(client: Client) -> None:

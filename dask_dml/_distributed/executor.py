@@ -5,20 +5,19 @@ from __future__ import annotations
 import math
 import secrets
 import statistics
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
 from distributed import Client
-from distributed.comm.addressing import get_address_host
-from distributed.utils import get_ip
+from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.runner import ClusterNetwork
 from dask_dml._asynchronous.transport.nats_broker import open_broker
+from dask_dml._compat.distributed import address_of, fetch_removal, get_ip, shorten_batch_interval
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
-from dask_dml._distributed.client import shorten_batch_interval
 from dask_dml._distributed.faults.monitor_client import FaultLog, MonitorClient
 from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.load_balancer import (
@@ -35,7 +34,7 @@ from dask_dml._distributed.round import ClusterRound, Shard
 from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
-from dask_dml._distributed.worker_registry import WorkerRegistry, address_of, claim_cluster
+from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import (
     Block,
@@ -440,20 +439,16 @@ class ClusterExecutor(Executor):
 
     def _report_departure(self, worker: str, round_: ClusterRound[Any]) -> None:
         """Report why a worker is gone, and how many blocks were lost with it."""
-        removals = [
-            event
-            for _, event in self.client.get_events(worker)
-            if isinstance(event, Mapping) and event.get("action") == "remove-worker"
-        ]
+        removal = fetch_removal(self.client, worker)
         kind, evidence = "worker-lost", "no longer among the scheduler's running workers"
         lost: set[int] = set()
-        if removals:
-            if removals[-1]["expected"]:
+        if removal is not None:
+            if removal.is_expected:
                 kind, evidence = "worker-left", "retired or closed on request"
             if self.is_resident:
-                lost = self.blocks.get_blocks_by_keys(removals[-1]["lost-computed-tasks"])
+                lost = self.blocks.get_blocks_by_keys(removal.lost)
             else:
-                lost = round_.get_blocks_by_keys(removals[-1]["processing-tasks"])
+                lost = round_.get_blocks_by_keys(removal.processing)
         n_blocks = self._count_blocks(worker)
         action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
         action += f"; workers now: {len(self._available_threads())}"

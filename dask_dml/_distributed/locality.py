@@ -20,6 +20,7 @@ from typing import NamedTuple
 from dask.utils import parse_bytes
 from distributed import Client
 
+from dask_dml._compat.distributed import in_loop
 from dask_dml._data.block_source import (
     BlockLoader,
     DaskSource,
@@ -31,7 +32,7 @@ from dask_dml._data.block_source import (
 )
 from dask_dml._data.chunking import MIN_PARTS
 from dask_dml._data.compute import WORKER_WAIT_S
-from dask_dml._distributed.client import current_client, in_loop, is_in_task, wait_for_futures
+from dask_dml._distributed.client import current_client, is_in_task, wait_for_futures
 from dask_dml._distributed.faults.policy import Restriction, annotations_of
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry

@@ -11,9 +11,7 @@ from typing import Any, TypeVar
 
 import dask
 import dask.array as da
-from distributed import Client
-from distributed.diagnostics.plugin import SchedulerPlugin
-from distributed.scheduler import Scheduler
+from distributed import Client, Scheduler, SchedulerPlugin
 
 from dask_dml._data.compute import WORKER_WAIT_S
 from dask_dml._data.dataset import Dataset, open_dataset

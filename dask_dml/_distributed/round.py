@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from distributed import Future, KilledWorker
 
+from dask_dml._compat.distributed import cancel_keys, in_loop, is_connected
 from dask_dml._data.compute import Shortage
 from dask_dml._distributed.block_manager import TaskRecord
-from dask_dml._distributed.client import in_loop, require_connection, wait_in_loop
+from dask_dml._distributed.client import require_connection, wait_in_loop
 from dask_dml._distributed.retries import (
     Action,
     Attempt,
@@ -152,8 +153,8 @@ class ClusterRound(Generic[A]):
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
         # by key. This is skipped with vertical partitioning, where an attempt has several tasks and
         # only the final ones may be cancelled.
-        if live and client.status == "running" and not self._executor.blocks.has_column_parts:
-            client.cancel([Future((*self._key, *key), client) for key in live])
+        if live and is_connected(client) and not self._executor.blocks.has_column_parts:
+            cancel_keys(client, [(*self._key, *key) for key in live])
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks that the given tasks of this round were meant to evaluate."""

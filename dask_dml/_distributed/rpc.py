@@ -26,13 +26,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 from distributed import Client, Status, Worker
-from distributed.protocol.pickle import dumps, loads
-from distributed.protocol.serialize import Serialize
 
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.transport.sockets import TCPClient
+from dask_dml._compat.distributed import (
+    Serialize,
+    call_handler,
+    connection_pool,
+    dumps,
+    in_loop,
+    loads,
+    task_pool,
+)
 from dask_dml._data.block_source import RowRange
-from dask_dml._distributed.client import in_loop
 from dask_dml._distributed.shared_memory import Mailbox
 from dask_dml._engine.query import Block, Query, ShardResult, TreeSum, count_bytes, cut_block
 from dask_dml.errors import ClusterError
@@ -191,7 +197,7 @@ class RPCClient:
         return results
 
     def _connect(self, worker: str) -> tuple[TCPClient, str, Mailbox]:
-        request = call_handler(self._client.rpc, worker, "dml_open_wire", _MARGIN_S)
+        request = call_handler(connection_pool(self._client), worker, "dml_open_wire", _MARGIN_S)
         reply = in_loop(self._client, request).result()
         if not isinstance(reply, tuple):
             raise ClusterError(f"{worker} did not open an RPC port: {reply!r}")
@@ -220,21 +226,6 @@ async def forward_rpc(pool: Callable[[str], Any], request: RoundRequest) -> list
     length = max(math.ceil(len(workers) / FAN_OUT), 1)
     branches = [workers[first : first + length] for first in range(0, len(workers), length)]
     return list(await asyncio.gather(*map(forward, branches)))
-
-
-async def call_handler(
-    pool: Callable[[str], Any], server: str, op: str, limit_s: float, /, **message: Any
-) -> Any:
-    """Call a handler on a worker or nanny, using the `rpc` pool of a scheduler or worker.
-
-    Returns the handler's reply, or None if the server has no such handler. If the handler raises or
-    times out, the exception is returned rather than raised.
-    """
-    try:
-        async with asyncio.timeout(limit_s):
-            return await getattr(pool(server), op)(**message)
-    except Exception as error:  # noqa: BLE001 - the caller decides how to handle it
-        return error
 
 
 def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
@@ -293,11 +284,11 @@ class ResidentShards:
         if self._worker.status != Status.running:
             return RPCResult([], [], [(self._worker.address, f"is {self._worker.status.name}")])
         query, shards = loads(request.query), loads(request.shards)
+        pool, n_threads = task_pool(self._worker)
         # For large results, one batch per thread yields fewer partial sums than one per shard.
-        n_batches = min(self._worker.state.nthreads if query.is_bulky else len(shards), len(shards))
+        n_batches = min(n_threads if query.is_bulky else len(shards), len(shards))
         batches = [shards[first::n_batches] for first in range(n_batches)]
         work = partial(self._evaluate_shards, request.n_blocks, query)
-        pool = self._worker.executors["default"]
         started = {pool.submit(work, batch): batch for batch in batches[n_inline:]}
         started |= {_run_inline(work, batch): batch for batch in batches[:n_inline]}
         wait(started, request.limit_s)

@@ -13,24 +13,27 @@ from contextlib import contextmanager
 from typing import Any
 
 import dask
-from dask.utils import parse_bytes, parse_timedelta
-from distributed import Client, SpecCluster, Status
-from distributed.comm.addressing import get_address_host
-from distributed.protocol.pickle import dumps
-from tornado.ioloop import PeriodicCallback
+from dask.utils import parse_bytes
+from distributed import Client, SchedulerPlugin
+from distributed.comm import get_address_host
 
+from dask_dml._compat.distributed import (
+    address_of,
+    fetch_workers,
+    in_loop,
+    keep_planned_workers,
+)
 from dask_dml._data.compute import (
     KEEPALIVE_PREFIX,
     WORKER_WAIT_S,
     Shortage,
     detect_shortage,
-    fetch_workers,
     require_synchronous,
     submit_keepalive,
     wait_for_workers,
 )
 from dask_dml._data.parties.federated_dataset import party_worker_addresses
-from dask_dml._distributed.client import SCHEDULER_ERRORS, in_loop
+from dask_dml._distributed.client import SCHEDULER_ERRORS
 from dask_dml._distributed.faults.policy import Restriction
 from dask_dml._distributed.faults.worker_plugins import importer
 from dask_dml._utils.version import __version__
@@ -43,8 +46,6 @@ _USABLE_STATUSES = ("init", "running", "paused")
 _LOOPBACK = ("127.0.0.1", "::1")
 # Seconds to wait for new workers to report their package version. Slower ones are admitted later.
 _ANSWER_S = 3.0
-# Interval between checks for workers that the cluster has closed, in seconds.
-_CHECK_S = 1.0
 
 
 class WorkerRegistry:
@@ -255,11 +256,6 @@ def _reported_version(check: futures.Future[str]) -> str:
     return check.result() if check.done() else ""
 
 
-def address_of(client: Client) -> str:
-    """Return the address of a client's scheduler."""
-    return str(client.scheduler.address if client.scheduler else "a client that is closed")
-
-
 @contextmanager
 def claim_cluster(client: Client) -> Iterator[None]:
     """Keep a cluster from scaling down until the job ends or its client disconnects.
@@ -272,39 +268,25 @@ def claim_cluster(client: Client) -> Iterator[None]:
     Raises `ClusterError` if called from the event loop of an asynchronous client.
     """
     task = submit_keepalive(client)
-    scheduler: Any = client.scheduler
-    register, name = scheduler.register_scheduler_plugin, task.key[0]
     try:
-        client.sync(register, plugin=_keep_workers(), name=name, idempotent=True)
+        client.register_plugin(_keep_workers_class()(), name=task.key[0])
     except SCHEDULER_ERRORS as error:
         logger.info("an adaptive cluster may close workers during the fit: %r", error)
-    # A client that connected by address has no cluster object, so it cannot restart workers.
-    cluster: Any = client.cluster if isinstance(client.cluster, SpecCluster) else None
-    upkeep = PeriodicCallback(lambda: restore(cluster), 1e3 * _CHECK_S)
-    if cluster is not None:
-        cluster.loop.add_callback(upkeep.start)
     try:
-        yield
+        with keep_planned_workers(client):
+            yield
     finally:
         task.release()
-        if cluster is not None:
-            cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
-
-
-def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
-    upkeep.stop()
-    # Dask closes a lost worker only after a timeout, so one more check is needed after the job.
-    timeout = dask.config.get("distributed.deploy.lost-worker-timeout")
-    cluster.loop.call_later(parse_timedelta(timeout) + _CHECK_S, restore, cluster)
 
 
 @functools.cache
-def _keep_workers() -> bytes:
-    """Pickle the scheduler plugin by value, since the scheduler may not have this package."""
-    from distributed.diagnostics.plugin import SchedulerPlugin
+def _keep_workers_class() -> type[SchedulerPlugin]:
+    """Define the plugin locally, so that it is pickled by value for schedulers without dask_dml."""
 
     class KeepWorkers(SchedulerPlugin):
         """Stops adaptive clusters from closing workers until the task of the same name ends."""
+
+        idempotent = True
 
         async def start(self, scheduler: Any) -> None:
             self.scheduler = scheduler
@@ -317,20 +299,4 @@ def _keep_workers() -> bytes:
             if is_forgotten and str(key[0]).startswith(KEEPALIVE_PREFIX):
                 self.scheduler.plugins.pop(key[0], None)
 
-    return bytes(dumps(KeepWorkers()))
-
-
-def restore(cluster: Any) -> None:
-    """Restart workers in a cluster's plan that were closed or that failed to start.
-
-    A worker fails to start if the one it replaces reconnects at that moment under the same name.
-    """
-    for name, worker in list(cluster.workers.items()):
-        if getattr(worker, "status", None) == Status.failed:
-            del cluster.workers[name]
-    missing = cluster.plan - cluster.requested
-    if missing and cluster.status == Status.running:
-        logger.info("restarting workers that the cluster has closed: %s", missing)
-        # Scaling to the current size leaves the plan unchanged and starts the missing workers. We
-        # call the base class because a subclass's `scale` may count jobs of several workers.
-        SpecCluster.scale(cluster, len(cluster.worker_spec))
+    return KeepWorkers

@@ -12,8 +12,7 @@ from html import escape
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
-from distributed import Scheduler
-from distributed.diagnostics.plugin import SchedulerPlugin
+from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
 from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC

@@ -6,17 +6,12 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 from weakref import WeakSet
 
 from distributed import Client
 
-from dask_dml._distributed.client import (
-    SCHEDULER_ERRORS,
-    import_on_scheduler,
-    in_loop,
-    is_connected,
-)
+from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
+from dask_dml._distributed.client import SCHEDULER_ERRORS, import_on_scheduler
 from dask_dml._monitoring.history import History
 from dask_dml._utils.version import __version__
 
@@ -57,8 +52,9 @@ async def _send(client: Client, history: History) -> None:
             is_running = history.ended_s is None
             message = history.describe(n_sent)
             n_sent += len(message["rounds"]["round"])
-            scheduler: Any = client.scheduler
-            await scheduler.dml_fit(client=client.id, version=__version__, fit=message)
+            await call_scheduler(
+                client, "dml_fit", client=client.id, version=__version__, fit=message
+            )
             if is_running:
                 await asyncio.sleep(pause_after_s(len(message["workers"])))
     except SCHEDULER_ERRORS as error:

@@ -10,10 +10,8 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any, TextIO
 
-from distributed.utils import is_kernel
-
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._utils.config import DELAY_S, shows_progress_bars
+from dask_dml._utils.config import DELAY_S, is_in_notebook, shows_progress_bars
 
 if TYPE_CHECKING:
     from tqdm import tqdm
@@ -200,4 +198,4 @@ def _should_log(record: logging.LogRecord) -> bool:
 
 def _stream() -> TextIO:
     """Return the stream to draw on. Notebooks get stdout, since they show stderr as an error."""
-    return sys.stdout if is_kernel() else sys.stderr
+    return sys.stdout if is_in_notebook() else sys.stderr

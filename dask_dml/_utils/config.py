@@ -37,7 +37,11 @@ def shows_progress_bars() -> bool:
     The Dask setting ``dml.progress`` is True, False or "auto". With "auto", bars appear only in
     terminals and notebooks.
     """
-    from distributed.utils import is_kernel
-
     setting = dask.config.get("dml.progress", "auto")
-    return bool(sys.stderr.isatty() or is_kernel() if setting == "auto" else setting)
+    return bool(sys.stderr.isatty() or is_in_notebook() if setting == "auto" else setting)
+
+
+def is_in_notebook() -> bool:
+    """Whether this process is a Jupyter kernel."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and getattr(ipython.get_ipython(), "kernel", None) is not None

@@ -22,6 +22,7 @@ from dask.sizeof import sizeof
 from numpy.typing import NDArray
 from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
 
+from dask_dml._compat.distributed import run_without_waiting
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import current_workers, run, using_cluster
 from dask_dml._data.conversion import unwrap_array, warn_of_order
@@ -157,7 +158,7 @@ def _temporary_prefix(client: Any) -> Iterator[Path]:
     finally:
         # The cleanup runs in the background, because a hung worker would otherwise block the
         # client.
-        client.loop.add_callback(client.run, remove, on_error="ignore")
+        run_without_waiting(client, remove)
 
 
 def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path) -> list[Delayed]:

@@ -25,8 +25,7 @@ import sklearn.compose
 import sklearn.feature_extraction.text
 import sklearn.impute
 import sklearn.preprocessing
-from joblib import parallel_config, register_parallel_backend
-from joblib.parallel import ParallelBackendBase, get_active_backend
+from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
 from numpy.typing import NDArray
 from sklearn import get_config
 from sklearn.base import clone
@@ -40,6 +39,7 @@ from sklearn.utils.validation import _check_method_params, _num_samples
 
 from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._base.interop import takes_lazy_data
+from dask_dml._compat.joblib import active_backend
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text
@@ -202,7 +202,7 @@ class SharedPasses(ParallelBackendBase):
     def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
         super().__init__(**options)
         self._store = store
-        self._fallback_backend = get_active_backend()[0]
+        self._fallback_backend = active_backend()
         self._waiting: list[_Job] = []
         self._n_jobs: int | None = None
         # If every fit of the latest batch failed, this is one of them.

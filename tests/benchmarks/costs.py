@@ -26,8 +26,8 @@ from works import cluster, persisted_rows
 from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.transport.nats_broker import open_broker
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.block_source import dask_source
-from dask_dml._data.compute import fetch_workers
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.datasets.synthetic import higgs_like

@@ -24,7 +24,7 @@ from works import cluster, persisted_rows
 
 import dask_dml as dml
 from dask_dml._asynchronous.membership import Rendezvous
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
 from dask_dml.errors import FitError

@@ -15,7 +15,7 @@ from distributed import Client, LocalCluster, wait
 from peers import Table, Task
 from scipy.special import log1p, logsumexp, xlogy
 
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._matrix.operations import stack_rows
 from dask_dml.datasets import synthetic
 from dask_dml.datasets.orders import encoded_orders

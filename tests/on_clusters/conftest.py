@@ -23,8 +23,8 @@ import dask_dml as dml
 
 # Imported before any test, since it would keep the limit that `ignored_stragglers` patches.
 import dask_dml._distributed.executor
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.chunking import BlockGrid
-from dask_dml._data.compute import fetch_workers
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.linear_model import LogisticRegression

@@ -18,7 +18,7 @@ from distributed import Event as ClusterEvent
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import FitStarted
 from dask_dml.errors import (
     ClusterError,

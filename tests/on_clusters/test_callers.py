@@ -14,7 +14,7 @@ from sklearn.base import clone
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import FitStarted
 from dask_dml.linear_model import LogisticRegression, Ridge
 

@@ -14,7 +14,7 @@ from distributed import Client, Nanny, SpecCluster
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, FitError, IncompatibleError
 from dask_dml.linear_model import (
     HuberRegressor,

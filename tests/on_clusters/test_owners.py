@@ -13,7 +13,7 @@ from support.clusters import start_cluster
 from zarr.storage import LocalStore, MemoryStore
 
 import dask_dml as dml
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, CorruptChunkError, DataError, NoWorkersError, StoreError
 
 N = 60

@@ -12,7 +12,8 @@ import pytest
 from distributed import Client, LocalCluster, Status
 
 import dask_dml as dml
-from dask_dml._distributed.worker_registry import claim_cluster, restore
+from dask_dml._compat.distributed import restore_workers
+from dask_dml._distributed.worker_registry import claim_cluster
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
 
@@ -129,7 +130,7 @@ def test_a_worker_that_failed_to_start_is_started_again(until):
         cluster.sync(nanny.close)
         nanny.status = Status.failed
         cluster.workers[name] = nanny
-        cluster.loop.add_callback(restore, cluster)
+        cluster.loop.add_callback(restore_workers, cluster)
         until(lambda: len(cluster.scheduler.workers) == 1, "there is another one")
 
 

@@ -12,7 +12,7 @@ from distributed import Client, Worker, get_task_stream, wait
 from support.clusters import start_cluster
 
 import dask_dml as dml
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.faults.monitor_client import FaultMonitorWarning
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge

@@ -9,7 +9,7 @@ import time
 
 from distributed import Nanny, Scheduler, SpecCluster
 
-from dask_dml._data.compute import fetch_workers
+from dask_dml._compat.distributed import fetch_workers
 
 DEADLINE_S = 60.0
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distributed.security import Security
+from distributed import Security
 
 from dask_dml._asynchronous.transport.message import Handler, Transport
 from dask_dml._asynchronous.transport.nats import MQTransport

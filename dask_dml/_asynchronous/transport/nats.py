@@ -11,8 +11,6 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from distributed.utils import LoopRunner
-
 from dask_dml._asynchronous.transport.message import (
     CONNECT_S,
     LENGTH,
@@ -24,6 +22,7 @@ from dask_dml._asynchronous.transport.message import (
     decode,
     encode,
 )
+from dask_dml._compat.distributed import LoopRunner
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import TransportError
 

@@ -30,11 +30,11 @@ from urllib.parse import parse_qsl, quote, urlsplit
 
 from dask.utils import parse_timedelta
 from fsspec.implementations.local import LocalFileSystem
+from zarr.abc.buffer import Buffer, BufferPrototype
 from zarr.abc.store import ByteRequest, Store
-from zarr.core.buffer import Buffer, BufferPrototype
-from zarr.core.sync import sync
 from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipStore
 
+from dask_dml._compat.zarr import sync
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IncompatibleError, StoreError

@@ -29,11 +29,11 @@ import zarr
 from numcodecs import VLenUTF8, blosc
 from numpy.typing import NDArray
 from zarr.abc.store import Store
+from zarr.buffer import default_buffer_prototype
 from zarr.codecs import BloscCodec, Crc32cCodec
-from zarr.core.buffer import default_buffer_prototype
-from zarr.core.sync import sync
 from zarr.storage import LocalStore, StorePath
 
+from dask_dml._compat.zarr import sync
 from dask_dml._data.chunking import MAX_CHUNK_BYTES, chunk_region
 from dask_dml._data.zarr.locations import METADATA_FILES, StoreLocation, is_version, list_names
 from dask_dml._utils.version import __version__

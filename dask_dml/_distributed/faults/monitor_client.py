@@ -14,14 +14,16 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
 from distributed import Client
-from distributed.protocol.pickle import dumps, loads
 
-from dask_dml._distributed.client import (
-    SCHEDULER_ERRORS,
-    import_on_scheduler,
+from dask_dml._compat.distributed import (
+    address_of,
+    call_scheduler,
+    dumps,
     in_loop,
-    require_connection,
+    is_connected,
+    loads,
 )
+from dask_dml._distributed.client import SCHEDULER_ERRORS, import_on_scheduler, require_connection
 from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.scheduler_plugin import FEED, NAME, FaultMonitor, log_fault
 from dask_dml._engine.fault_events import TOPIC, FaultEvent
@@ -130,7 +132,7 @@ class MonitorClient:
             return
         self.is_watching = False
         _monitors_of(self._client).discard(self)
-        if self._client.status != "running":
+        if not is_connected(self._client):
             return  # The scheduler drops the runs of a disconnected client by itself.
         try:
             self.ask("dml_unwatch")
@@ -144,8 +146,8 @@ class MonitorClient:
         `TimeoutError` if it does not reply within ``limit_s`` seconds.
         """
         require_connection(self._client)
-        handler = getattr(self._client.scheduler, request)
-        future = in_loop(self._client, handler(run=self._run_id, **message))
+        call = call_scheduler(self._client, request, run=self._run_id, **message)
+        future = in_loop(self._client, call)
         try:
             reply = future.result(limit_s)
         finally:
@@ -182,7 +184,7 @@ class MonitorClient:
         )
 
     def _warn(self, error: Exception) -> None:
-        where = self._client.scheduler.address if self._client.scheduler else "its address"
+        where = address_of(self._client)
         reason = f"{type(error).__name__}: {error}"
         evidence = f"the scheduler at {where} does not watch the workers ({reason})"
         event = FaultEvent(

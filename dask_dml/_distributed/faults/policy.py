@@ -9,9 +9,9 @@ from typing import Any, Self
 
 import dask
 import dask.array as da
-from distributed.comm.addressing import get_address_host, parse_address
-from distributed.scheduler import WorkerState
+from distributed.comm import get_address_host, parse_address
 
+from dask_dml._compat.distributed import WorkerState
 from dask_dml.errors import IncompatibleError
 
 

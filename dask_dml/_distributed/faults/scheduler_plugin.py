@@ -21,19 +21,18 @@ from functools import reduce
 from typing import Any
 
 from dask.typing import Key
-from distributed import Scheduler, Status
+from distributed import Scheduler, SchedulerPlugin, Status
 from distributed.active_memory_manager import (
     ActiveMemoryManagerPolicy,
     ReduceReplicas,
     Suggestion,
     SuggestionGenerator,
 )
-from distributed.diagnostics.plugin import SchedulerPlugin
-from distributed.protocol.pickle import dumps, loads
 from distributed.scheduler import WorkerState, heartbeat_interval
 
 from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._asynchronous.transport.message import decode, encode
+from dask_dml._compat.distributed import dumps, loads
 from dask_dml._distributed.faults.detector import (
     PROBE_S,
     TICK_S,

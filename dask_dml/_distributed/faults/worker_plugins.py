@@ -13,12 +13,11 @@ from typing import Any
 
 import dask
 import psutil
-from distributed import Nanny, Scheduler, Status, Worker
-from distributed.diagnostics.plugin import NannyPlugin, WorkerPlugin
-from distributed.protocol.pickle import dumps
+from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._asynchronous.transport.sockets import TCPTransport
+from dask_dml._compat.distributed import call_handler, dumps
 from dask_dml._data.compute import make_interrupt_guard
 from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._distributed.faults.preemption import PreemptionWatch
@@ -26,7 +25,6 @@ from dask_dml._distributed.rpc import (
     ResidentShards,
     RoundRequest,
     RPCResult,
-    call_handler,
     forward_rpc,
     merge_rpc_results,
 )

@@ -1,0 +1,229 @@
+"""The internals of `distributed` that this package uses outside its plugins.
+
+`tests/_compat/test_distributed.py` has a test for each, and for those that the plugins use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
+from concurrent.futures import Executor
+from concurrent.futures import Future as ThreadFuture
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeVar
+
+import dask
+from dask.utils import parse_timedelta
+from distributed import Client, Future, SpecCluster, Status, Worker
+from distributed.protocol.pickle import dumps, loads
+from distributed.protocol.serialize import Serialize
+from distributed.scheduler import WorkerState
+from distributed.utils import LoopRunner, get_ip
+from distributed.versions import get_versions
+from tornado.ioloop import PeriodicCallback
+
+__all__ = [
+    "LoopRunner",
+    "Removal",
+    "Serialize",
+    "WorkerState",
+    "address_of",
+    "call_handler",
+    "call_scheduler",
+    "cancel_keys",
+    "client_of",
+    "connection_pool",
+    "dumps",
+    "fetch_removal",
+    "fetch_workers",
+    "get_ip",
+    "get_versions",
+    "in_loop",
+    "is_connected",
+    "is_loop_closed",
+    "keep_planned_workers",
+    "loads",
+    "restore_workers",
+    "run_without_waiting",
+    "shorten_batch_interval",
+    "task_pool",
+    "warn_clients",
+]
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Interval at which the client batches outgoing messages, in seconds. Dask's default is 0.01.
+_BATCH_INTERVAL_S = 0.001
+# Interval between checks for workers that the cluster has closed, in seconds.
+_CHECK_S = 1.0
+
+
+# -- event loops and remote procedure calls -------------------------------------------------------
+
+
+def in_loop(node: Client | Worker, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
+    """Schedule a coroutine on the event loop of a client or worker, and return its future."""
+    loop: Any = node.loop
+    return asyncio.run_coroutine_threadsafe(coroutine, loop.asyncio_loop)
+
+
+def is_loop_closed(worker: Worker) -> bool:
+    """Whether a worker's event loop is closed, which can happen while its tasks still run."""
+    loop: Any = worker.loop
+    return bool(loop.asyncio_loop.is_closed())
+
+
+def call_scheduler(node: Client | Worker, op: str, /, **message: Any) -> Coroutine[Any, Any, Any]:
+    """Call a handler of the scheduler. The reply is None if it has no such handler."""
+    request: Coroutine[Any, Any, Any] = getattr(node.scheduler, op)(**message)
+    return request
+
+
+def connection_pool(client: Client) -> Callable[[str], Any]:
+    """Return a client's pool of connections to workers, for `call_handler`."""
+    pool: Callable[[str], Any] = client.rpc
+    return pool
+
+
+async def call_handler(
+    pool: Callable[[str], Any], server: str, op: str, limit_s: float, /, **message: Any
+) -> Any:
+    """Call a handler on a worker or nanny, using the `rpc` pool of a scheduler or worker.
+
+    Returns the handler's reply, or None if the server has no such handler. If the handler raises or
+    times out, the exception is returned rather than raised.
+    """
+    try:
+        async with asyncio.timeout(limit_s):
+            return await getattr(pool(server), op)(**message)
+    except Exception as error:  # noqa: BLE001 - the caller decides how to handle it
+        return error
+
+
+# -- clients --------------------------------------------------------------------------------------
+
+
+def client_of(get: Callable[..., Any] | None) -> Client | None:
+    """Return the client behind a result of `dask.base.get_scheduler`, or None if it is local."""
+    client = getattr(get, "__self__", None)
+    return client if isinstance(client, Client) else None
+
+
+def is_connected(client: Client) -> bool:
+    """Whether a client is connected to a scheduler."""
+    return bool(client.status == "running")
+
+
+def address_of(client: Client) -> str:
+    """Return the address of a client's scheduler."""
+    return str(client.scheduler.address if client.scheduler else "a client that is closed")
+
+
+@contextmanager
+def shorten_batch_interval(client: Client) -> Iterator[None]:
+    """Shorten the client's message batching interval, which adds latency to every round."""
+    stream: Any = client.scheduler_comm
+    original_s = stream.interval
+    stream.interval = min(original_s, _BATCH_INTERVAL_S)
+    try:
+        yield
+    finally:
+        # If several fits share the client, the one that changed the interval restores it.
+        if original_s > _BATCH_INTERVAL_S:
+            stream.interval = original_s
+
+
+def run_without_waiting(client: Client, function: Callable[..., Any]) -> None:
+    """Run a function on every worker, ignoring errors. Unlike `Client.run`, this cannot hang."""
+    loop: Any = client.loop
+    loop.add_callback(client.run, function, on_error="ignore")
+
+
+def cancel_keys(client: Client, keys: Iterable[Any]) -> None:
+    """Cancel tasks that a client has submitted, even if their futures are lost."""
+    client.cancel([Future(key, client) for key in keys])
+
+
+def fetch_workers(client: Client) -> dict[str, dict[str, Any]]:
+    """Fetch the scheduler's information about each worker, keyed by address."""
+    # `client.scheduler_info` has a race: a background refresh, which omits the workers, can
+    # overwrite the result before we read it.
+    scheduler: Any = client.scheduler
+    workers: dict[str, dict[str, Any]] = client.sync(scheduler.identity, n_workers=-1)["workers"]
+    return workers
+
+
+class Removal(NamedTuple):
+    """The scheduler's record of a worker that it has removed."""
+
+    is_expected: bool  # whether the worker was retired or closed on request
+    processing: Collection[Hashable]  # keys of the tasks that were assigned to it
+    lost: Collection[Hashable]  # keys of the results that no other worker had
+
+
+def fetch_removal(client: Client, worker: str) -> Removal | None:
+    """Fetch the latest removal of a worker from the scheduler's event log, if there is one."""
+    for _, event in reversed(client.get_events(worker)):
+        if isinstance(event, Mapping) and event.get("action") == "remove-worker":
+            return Removal(
+                event["expected"], event["processing-tasks"], event["lost-computed-tasks"]
+            )
+    return None
+
+
+# -- workers --------------------------------------------------------------------------------------
+
+
+def task_pool(worker: Worker) -> tuple[Executor, int]:
+    """Return the thread pool in which a worker runs tasks, and its number of threads."""
+    return worker.executors["default"], worker.state.nthreads
+
+
+def warn_clients(worker: Worker, message: str) -> None:
+    """Issue a UserWarning in every client. `distributed.warn` would also warn on the worker."""
+    worker.log_event("warn", {"message": dumps(message), "category": dumps(UserWarning)})
+
+
+# -- clusters -------------------------------------------------------------------------------------
+
+
+@contextmanager
+def keep_planned_workers(client: Client) -> Iterator[None]:
+    """Periodically call `restore_workers` if the client owns its cluster."""
+    cluster: Any = client.cluster
+    # A client that connected by address has no cluster object, so it cannot restart workers.
+    if not isinstance(client.cluster, SpecCluster):
+        yield
+        return
+    upkeep = PeriodicCallback(lambda: restore_workers(cluster), 1e3 * _CHECK_S)
+    cluster.loop.add_callback(upkeep.start)
+    try:
+        yield
+    finally:
+        cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
+
+
+def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
+    upkeep.stop()
+    # Dask closes a lost worker only after a timeout, so one more check is needed after the job.
+    timeout = dask.config.get("distributed.deploy.lost-worker-timeout")
+    cluster.loop.call_later(parse_timedelta(timeout) + _CHECK_S, restore_workers, cluster)
+
+
+def restore_workers(cluster: Any) -> None:
+    """Restart workers in a cluster's plan that were closed or that failed to start.
+
+    A worker fails to start if the one it replaces reconnects at that moment under the same name.
+    """
+    for name, worker in list(cluster.workers.items()):
+        if getattr(worker, "status", None) == Status.failed:
+            del cluster.workers[name]
+    missing = cluster.plan - cluster.requested
+    if missing and cluster.status == Status.running:
+        logger.info("restarting workers that the cluster has closed: %s", missing)
+        # Scaling to the current size leaves the plan unchanged and starts the missing workers. We
+        # call the base class because a subclass's `scale` may count jobs of several workers.
+        SpecCluster.scale(cluster, len(cluster.worker_spec))

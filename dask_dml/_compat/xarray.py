@@ -1,0 +1,10 @@
+"""The internals of xarray that this package uses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def is_unread(array: Any) -> bool:
+    """Whether a DataArray without dask chunks is still in its file, so ``data`` would read it."""
+    return array.chunks is None and not array._in_memory

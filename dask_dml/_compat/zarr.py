@@ -1,0 +1,9 @@
+"""The internals of Zarr that this package uses.
+
+The methods of a store are coroutines that must run in Zarr's own event loop, to which its network
+sessions are bound. `sync` is the only way to run them there.
+"""
+
+from zarr.core.sync import sync
+
+__all__ = ["sync"]
