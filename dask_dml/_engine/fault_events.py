@@ -38,6 +38,7 @@ KINDS = {
     "workers-paused": "all workers are paused because their memory is full, and the fit is waiting",
     "owner-awaited": "a party has no workers, and the fit is waiting for some",
     "monitor-refused": "the scheduler rejected the plugin: the fit relies on Dask's own recovery",
+    "monitor-failed": "a part of the fault monitor raised an error: some faults may go undetected",
     DISAGREE: "a worker's gradients differ from those of most other workers",
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
@@ -51,7 +52,7 @@ LOSSES = ("worker-lost", "worker-evicted")
 WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
-        "workers-awaited", "workers-paused", "owner-awaited", DISAGREE,
+        "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed", DISAGREE,
     }
 )  # fmt: skip
 

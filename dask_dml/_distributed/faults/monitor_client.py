@@ -42,7 +42,7 @@ _monitors_lock = threading.Lock()
 
 
 class FaultMonitorWarning(RuntimeWarning):
-    """The scheduler cannot monitor the workers, so the fit relies on Dask's own recovery."""
+    """The fault monitor is missing or has failed, so the fit relies on Dask's own recovery."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,8 @@ class MonitorClient:
     """Registers a fit with the scheduler's fault monitor, and receives the monitor's events.
 
     If the scheduler rejects the plugin, a `FaultMonitorWarning` is issued and the fit continues
-    unmonitored. Workers excluded by ``restriction`` are not watched.
+    unmonitored. It is also issued if a part of the monitor fails later.
+    Workers excluded by ``restriction`` are not watched.
     """
 
     def __init__(
@@ -78,6 +79,8 @@ class MonitorClient:
         # Workers that get no tasks, because they are suspect or being drained.
         self.unavailable: frozenset[str] = frozenset()
         self.is_watching = False
+        # A failure on many workers has the same effect on each, and one warning is enough.
+        self._warned_effects: set[str] = set()
         if policy.monitor:
             self._open(policy)
 
@@ -92,6 +95,10 @@ class MonitorClient:
         reports = []
         while self._reports:
             reports.append(self._reports.popleft())
+        # Warning here, in the fit's thread, lets the caller's warning filters stop the fit.
+        for report in reports:
+            if report.event.kind == "monitor-failed":
+                self._warn_of_failure(report.event)
         return reports
 
     def recipe(self, keys: Iterable[Hashable]) -> dict[Any, Mapping[Any, Any]]:
@@ -171,7 +178,7 @@ class MonitorClient:
                 self._start(policy)
         except (ClusterError, *SCHEDULER_ERRORS) as error:
             monitors.discard(self)
-            self._warn(error)
+            self._warn_of_refusal(error)
         else:
             self.is_watching = True
 
@@ -179,11 +186,26 @@ class MonitorClient:
         # This is a no-op if the scheduler already has a plugin of this name.
         self._client.register_plugin(FaultMonitor(), name=NAME)
         demands = dumps((policy, self._restriction))
-        self.unavailable = frozenset(
-            self.ask("dml_watch", client=self._client.id, version=__version__, demands=demands)
+        unavailable, failures = self.ask(
+            "dml_watch", client=self._client.id, version=__version__, demands=demands
+        )
+        self._reports.extend(FaultReport(FaultEvent.from_message(each)) for each in failures)
+        self.unavailable = frozenset(unavailable)
+
+    def _warn_of_failure(self, event: FaultEvent) -> None:
+        if event.action in self._warned_effects:
+            return
+        self._warned_effects.add(event.action)
+        where = f"worker {event.worker}" if event.worker else "the scheduler"
+        warnings.warn(
+            f"the fault monitor failed on {where}: {event.evidence}. The fit continues, but "
+            f"{event.action}. The traceback is in the cluster's logs. Run `dask dml doctor` to "
+            "compare the installed versions, and please report this error.",
+            FaultMonitorWarning,
+            stacklevel=2,
         )
 
-    def _warn(self, error: Exception) -> None:
+    def _warn_of_refusal(self, error: Exception) -> None:
         where = address_of(self._client)
         reason = f"{type(error).__name__}: {error}"
         evidence = f"the scheduler at {where} does not watch the workers ({reason})"

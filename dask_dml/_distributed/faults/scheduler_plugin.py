@@ -3,6 +3,7 @@
 The monitor passes Dask's heartbeats and the results of probes to `FailureDetector`, and executes
 the detector's decisions. Events are published on two topics: `TOPIC` for users and `FEED` for fits.
 After 30 s without a fit, the monitor removes itself and its helper plugins from the cluster.
+An error in a background task of the monitor or a helper is published as a "monitor-failed" event.
 
 Dask fails a task once more than ``distributed.scheduler.allowed-failures`` workers have died while
 it was assigned to them, whether or not the task was to blame. Fits manage their own retries (see
@@ -47,7 +48,7 @@ from dask_dml._distributed.faults.detector import (
     packaged_predictor,
 )
 from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
-from dask_dml._distributed.faults.worker_plugins import Helpers
+from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._distributed.rpc import RoundRequest, RPCResult, forward_rpc
 from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
 from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC, WARNING_KINDS, FaultEvent
@@ -93,6 +94,8 @@ class _Watched:
     is_closing: bool = False  # it has notified the scheduler that it is closing
     # Kind and evidence of the event to publish when the worker is removed on request.
     reason: tuple[str, str] = ("worker-left", "retired on request")
+    # Events about its helpers' failed loops, which are kept so that later fits learn of them too.
+    failures: list[dict[str, Any]] = field(default_factory=list)
 
 
 def log_fault(event: FaultEvent) -> None:
@@ -127,11 +130,11 @@ class FaultMonitor(SchedulerPlugin):
         self._removals: dict[str, tuple[bool, Iterable[Hashable]]] = {}
         self._policy = FaultPolicy()
         self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
-        self._helpers = Helpers(scheduler)
+        self._helpers = Helpers(scheduler, self._report_task_failure)
         self._replicas = KeepReplicas(scheduler)
         self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_")}
         scheduler.handlers.update(self._handlers)
-        self._watching = self._helpers.spawn(self._watch())
+        self._watching = run_in_background(self._watch(), self._suspend_detection)
         self._linger()
 
     async def before_close(self) -> None:
@@ -160,11 +163,13 @@ class FaultMonitor(SchedulerPlugin):
 
     # -- requests of fits -------------------------------------------------------------------
 
-    def dml_watch(self, run: str, client: str, version: str, demands: bytes) -> list[str]:
+    def dml_watch(
+        self, run: str, client: str, version: str, demands: bytes
+    ) -> tuple[list[str], list[dict[str, Any]]]:
         """Watch the workers for a run, until `dml_unwatch` is called or the client disconnects.
 
         ``demands`` is the run's pickled `FaultPolicy` and `Restriction`. Returns the workers that
-        the fit must not use.
+        the fit must not use, and the events about helpers that have failed earlier.
         """
         if version != __version__:
             raise ClusterError(
@@ -175,6 +180,8 @@ class FaultMonitor(SchedulerPlugin):
             raise ClusterError(f"run {run} comes from {client}, which has left this scheduler")
         self._runs[run] = _Run(client, *loads(demands))
         self._uninstall_timer.cancel()
+        if self._watching.done():
+            self._watching = run_in_background(self._watch(), self._suspend_detection)
         for worker in self._scheduler.workers:
             if worker not in self._workers:
                 self._watch_worker(worker)
@@ -184,7 +191,7 @@ class FaultMonitor(SchedulerPlugin):
         self._adapt()
         for suspect in self._detector.suspects:
             self._pause(suspect)
-        return self._unavailable
+        return self._unavailable, [each for w in self._workers.values() for each in w.failures]
 
     def dml_unwatch(self, run: str) -> bool:
         """Stop watching the workers on behalf of a run."""
@@ -343,7 +350,7 @@ class FaultMonitor(SchedulerPlugin):
             task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
 
     def log_event(self, topic: str, msg: Any) -> None:
-        """Learn how a worker is leaving from Dask's event log, as `remove_worker` is not told."""
+        """Learn of failed helpers, and of how a worker leaves, as `remove_worker` is not told."""
         if not isinstance(msg, dict):
             return
         action = msg.get("action")
@@ -351,6 +358,11 @@ class FaultMonitor(SchedulerPlugin):
             self._removals[msg["worker"]] = msg["expected"], frozenset(msg["processing-tasks"])
         elif action == "worker-status-change" and topic in self._workers:
             self._workers[topic].is_closing |= msg["status"] == "closing"
+        elif topic == FAILURES_TOPIC and msg["worker"] in self._workers:
+            details = "monitor-failed", msg["worker"], msg["evidence"], msg["effect"]
+            event = FaultEvent(time.time(), *details)
+            self._workers[event.worker].failures.append(event.as_message())
+            self.publish(*details)
 
     # -- watching ---------------------------------------------------------------------------
 
@@ -362,6 +374,21 @@ class FaultMonitor(SchedulerPlugin):
                 self._read_heartbeats()
                 self._execute(self._detector.tick(time.monotonic()))
                 self._run_stranded()
+
+    def _suspend_detection(self, evidence: str) -> None:
+        """Tell the fits that `_watch` has failed. The next fit that starts will restart it."""
+        # Suspects are acquitted, because nothing would notice their recovery any more.
+        suspects = self._detector.suspects
+        for worker in suspects:
+            self._detector.add_worker(worker, time.monotonic())
+        effect = "a hung or unreachable worker now stalls the fit until Dask's worker-ttl expires"
+        self.publish("monitor-failed", "", evidence, effect)
+        for worker in suspects:
+            self._resume(worker)
+
+    def _report_task_failure(self, evidence: str) -> None:
+        effect = "a worker may not have been probed, drained, evicted or restarted"
+        self.publish("monitor-failed", "", evidence, effect)
 
     def _read_heartbeats(self) -> None:
         """Pass the heartbeats that the scheduler received since the last tick to the detector."""
@@ -433,7 +460,7 @@ class FaultMonitor(SchedulerPlugin):
 
     def _report(self, record: Callable[..., list[Action]], *report: Any) -> None:
         """Pass an observation to the detector and execute its verdicts, if any fit is active."""
-        if self._runs:
+        if self._runs and not self._watching.done():
             self._execute(record(*report, time.monotonic()))
 
     # -- carrying out verdicts --------------------------------------------------------------

@@ -48,12 +48,30 @@ _POLL_S = 0.05
 _MAX_CONCURRENT_INSTALLS = 32
 # The topic on which workers report JIT compilation, and the logger that emits those messages.
 COMPILING, COMPILING_LOGGER = "dml-compiling", "dask_dml._matrix.kernels.jit"
+# The topic on which workers and nannies tell the fault monitor that a background loop has failed.
+FAILURES_TOPIC = "dml-plugin-failures"
 _PROCESS_STATES = {
     psutil.STATUS_ZOMBIE: "gone",
     psutil.STATUS_DEAD: "gone",
     psutil.STATUS_TRACING_STOP: "traced",
     psutil.STATUS_STOPPED: "stopped",
 }
+
+
+def run_in_background(
+    work: Coroutine[Any, Any, object], on_failure: Callable[[str], None]
+) -> asyncio.Task[object]:
+    """Start a coroutine. If it raises, log the traceback and pass a summary to ``on_failure``."""
+
+    def check(task: asyncio.Task[object]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            evidence = f"{work.__qualname__} raised {type(error).__name__}: {error}"
+            logger.error("%s", evidence, exc_info=error)
+            on_failure(evidence)
+
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(check)
+    return task
 
 
 class Helpers:
@@ -63,10 +81,12 @@ class Helpers:
     this package, or has a different version, would then be unable to join the cluster.
 
     ``equipped`` holds the addresses of the workers and nannies whose plugin is installed.
+    ``on_failure`` receives the description of any error in a background task.
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, on_failure: Callable[[str], None]) -> None:
         self._scheduler = scheduler
+        self._on_failure = on_failure
         # The names are unique because a previous monitor may still be removing its own plugins.
         name = secrets.token_hex(4)
         self._worker_helper = WorkerHelper(f"dml-worker-{name}")
@@ -77,8 +97,8 @@ class Helpers:
         self.equipped: set[str] = set()
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Run a coroutine in the background. If it fails, asyncio logs the exception."""
-        task = asyncio.get_running_loop().create_task(work)
+        """Run a coroutine in the background, until `stop` at the latest."""
+        task = run_in_background(work, self._on_failure)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -156,12 +176,17 @@ class NannyHelper(NannyPlugin):
         self._nanny = nanny
         self._handlers = {"dml_inspect": self.inspect_worker, "dml_restart": self.restart_worker}
         nanny.handlers.update(self._handlers)
-        self._reporting = asyncio.get_running_loop().create_task(self._report_stops())
+        self._reporting = run_in_background(self._report_stops(), self._report_failure)
 
     def teardown(self, nanny: Nanny) -> None:
         """Stop monitoring the process and remove the handlers."""
         self._reporting.cancel()
         _remove_handlers(nanny, self._handlers)
+
+    def _report_failure(self, evidence: str) -> None:
+        effect = "a stopped worker process is now detected by its missing heartbeats only"
+        failure = {"worker": self._nanny.worker_address, "evidence": evidence, "effect": effect}
+        self._nanny.log_event(FAILURES_TOPIC, failure)
 
     async def _report_stops(self) -> None:
         """While the process is stopped, report twice a second how long it has been stopped.
@@ -272,7 +297,7 @@ class WorkerHelper(WorkerPlugin):
             dask.config.get("dml.preemption.url", None),
             heed_rebalance=bool(dask.config.get("dml.preemption.heed-rebalance", False)),
         )
-        self._reporting = asyncio.get_running_loop().create_task(self._report_notices(watch))
+        self._reporting = run_in_background(self._report_notices(watch), self._report_failure)
 
     def teardown(self, worker: Worker) -> None:
         """Stop polling, remove the handlers and close the direct RPC port."""
@@ -324,6 +349,11 @@ class WorkerHelper(WorkerPlugin):
             pin_to_cores(*message.values["share"])
         result = self._resident.evaluate(RoundRequest(*message.values["call"]), n_inline=1)
         return self._mailbox_writer.deliver(message.values["mailbox"], result.to_message())
+
+    def _report_failure(self, evidence: str) -> None:
+        effect = "the worker will not be drained before its machine is preempted"
+        failure = {"worker": self._worker.address, "evidence": evidence, "effect": effect}
+        self._worker.log_event(FAILURES_TOPIC, failure)
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
         """Report each new preemption notice, repeating it until the scheduler acknowledges it."""

@@ -1,0 +1,93 @@
+"""Fits are told when a background loop of the fault monitor or of its helpers fails."""
+
+from __future__ import annotations
+
+import pytest
+from distributed import Client, LocalCluster
+
+from dask_dml._compat.distributed import fetch_workers
+from dask_dml._distributed.faults import worker_plugins
+from dask_dml._distributed.faults.detector import FailureDetector, Suspect
+from dask_dml._distributed.faults.monitor_client import FaultMonitorWarning, MonitorClient
+from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._distributed.faults.preemption import PreemptionWatch
+from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
+from dask_dml._engine.fault_events import TOPIC
+from dask_dml.linear_model import Ridge
+
+
+def fail(*_):
+    raise KeyError("renamed")
+
+
+@pytest.fixture
+def threaded():
+    """A client of a cluster in this process, where the plugins see what a test patches."""
+    options = {"processes": False, "dashboard_address": None, "silence_logs": 50}
+    with LocalCluster(n_workers=1, **options) as cluster, Client(cluster) as client:
+        yield client
+
+
+@pytest.fixture
+def await_warning(until):
+    def wait(monitor, match):
+        with pytest.warns(FaultMonitorWarning, match=match):
+            until(
+                lambda: any(each.event.kind == "monitor-failed" for each in monitor.take_reports()),
+                "the failure is reported",
+            )
+
+    return wait
+
+
+def test_a_fit_warns_of_a_failed_watch_loop_and_finishes(threaded, monkeypatch, problem, until):
+    def break_the_loop(event):
+        plugins = threaded.cluster.scheduler.plugins
+        if NAME in plugins and plugins[NAME]._runs:
+            monkeypatch.setattr(FaultMonitor, "_read_heartbeats", fail)
+            until(lambda: "monitor-failed" in str(threaded.get_events(TOPIC)), "the event")
+
+    with pytest.warns(FaultMonitorWarning, match="on the scheduler: .*KeyError: 'renamed'"):
+        model = Ridge().fit(problem.lazy(problem.X), problem.number, callbacks=[break_the_loop])
+    assert "monitor-failed" in set(model.faults_["kind"])
+
+
+def test_suspects_are_released_and_the_next_fit_restarts_the_loop(
+    threaded, monkeypatch, await_warning, until
+):
+    (worker,) = fetch_workers(threaded)
+
+    def suspect_and_fail(monitor):
+        monitor._detector._workers[worker].is_suspect = True
+        monitor._execute([Suspect(worker, "planted")])
+        fail()
+
+    with monkeypatch.context() as patch, MonitorClient(threaded, FaultPolicy(), "first") as first:
+        patch.setattr(FaultMonitor, "_read_heartbeats", suspect_and_fail)
+        await_warning(first, "stalls the fit")
+        assert not first.unavailable
+        assert fetch_workers(threaded)[worker]["status"] == "running"
+    ticks = []
+    monkeypatch.setattr(FailureDetector, "tick", lambda _, now_s: ticks.append(now_s) or [])
+    with MonitorClient(threaded, FaultPolicy(), "second"):
+        until(lambda: ticks, "the detector runs again")
+
+
+def test_present_and_later_fits_hear_of_a_failed_preemption_watch(
+    threaded, monkeypatch, await_warning
+):
+    monkeypatch.setattr(PreemptionWatch, "poll", fail)
+    for run in ("present", "later"):
+        with MonitorClient(threaded, FaultPolicy(), run) as monitor:
+            await_warning(monitor, "on worker .*KeyError: 'renamed'.*will not be drained")
+
+
+@pytest.mark.slow
+def test_a_fit_hears_of_a_failed_loop_in_a_nanny(monkeypatch, await_warning):
+    monkeypatch.setattr(worker_plugins, "inspect_process", fail)  # Nannies run in this process.
+    with (
+        LocalCluster(n_workers=1, dashboard_address=None, silence_logs=50) as cluster,
+        Client(cluster) as client,
+        MonitorClient(client, FaultPolicy(), "run") as monitor,
+    ):
+        await_warning(monitor, "NannyHelper.*KeyError: 'renamed'.*heartbeats only")
