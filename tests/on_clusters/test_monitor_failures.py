@@ -8,11 +8,14 @@ from distributed import Client, LocalCluster
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.faults import worker_plugins
 from dask_dml._distributed.faults.detector import FailureDetector, Suspect
-from dask_dml._distributed.faults.monitor_client import FaultMonitorWarning, MonitorClient
+from dask_dml._distributed.faults.monitor_client import (
+    FaultMonitorWarning,
+    MonitorClient,
+    _monitors_of,
+)
 from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.faults.preemption import PreemptionWatch
-from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
-from dask_dml._engine.fault_events import TOPIC
+from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml.linear_model import Ridge
 
 
@@ -40,15 +43,17 @@ def await_warning(until):
     return wait
 
 
-def test_a_fit_warns_of_a_failed_watch_loop_and_finishes(threaded, monkeypatch, problem, until):
-    def break_the_loop(event):
-        plugins = threaded.cluster.scheduler.plugins
-        if NAME in plugins and plugins[NAME]._runs:
-            monkeypatch.setattr(FaultMonitor, "_read_heartbeats", fail)
-            until(lambda: "monitor-failed" in str(threaded.get_events(TOPIC)), "the event")
+def test_a_fit_warns_of_a_failed_watch_loop_and_finishes(
+    threaded, monkeypatch, problem, on_round, until
+):
+    def break_the_loop():
+        (monitor,) = _monitors_of(threaded)
+        monkeypatch.setattr(FaultMonitor, "_read_heartbeats", fail)
+        until(lambda: monitor._reports, "the event has arrived")
 
+    model = Ridge(solver="lbfgs", callbacks=[on_round(1, break_the_loop)])
     with pytest.warns(FaultMonitorWarning, match="on the scheduler: .*KeyError: 'renamed'"):
-        model = Ridge().fit(problem.lazy(problem.X), problem.number, callbacks=[break_the_loop])
+        model.fit(problem.lazy(problem.X), problem.number)
     assert "monitor-failed" in set(model.faults_["kind"])
 
 

@@ -1,0 +1,18 @@
+import numpy as np
+import pytest
+
+from dask_dml._compat.xarray import is_unread
+
+xr = pytest.importorskip("xarray")
+
+
+def test_in_memory_is_false_until_an_array_is_loaded():
+    class OnDisk(xr.backends.BackendArray):
+        shape, dtype = (2,), np.dtype(float)
+
+        def __getitem__(self, key):
+            return np.zeros(2)
+
+    array = xr.DataArray(xr.Variable("x", xr.core.indexing.LazilyIndexedArray(OnDisk())))
+    assert is_unread(array)
+    assert not is_unread(array.load())
