@@ -26,20 +26,24 @@ requirements:
     - python >=3.11
     - click >=8.1,<9
     - cloudpickle >=3
-    - dask >=2026.1,<2027
-    - distributed >=2026.1,<2027
-    - fsspec >=2025.3,<2027
+    - dask >=2026.1
+    - distributed >=2026.1
+    - fsspec >=2025.3
     - google-crc32c >=1.5,<2
+    - joblib >=1.4,<2
     - lazy-loader >=0.4
+    - llvmlite >=0.44,<1
     - msgpack-python >=1.0.2,<2
     - numba >=0.61,<1
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
     - pandas >=2.2,<4
     - psutil >=5.9,<8
+    - pyarrow >=16
     - scikit-learn >=1.9,<2
     - scipy >=1.13,<2
     - threadpoolctl >=3.5,<4
+    - tornado >=6.2,<7
     - tqdm >=4.66,<5
     - zarr >=3.1.6,<4
 

@@ -206,7 +206,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if given is not None:
             return given[:0]
         if frame is not None:
-            row = frame._meta_nonempty.iloc[:1]  # the second row has missing values
+            from dask.dataframe.dispatch import meta_nonempty
+
+            row = meta_nonempty(frame._meta).iloc[:1]  # the second row has missing values
         else:
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)

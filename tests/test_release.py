@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import re
+import sys
 import tomllib
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import dask_dml
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
+LAZY_MODULES = {"_onnx.py"}
 CONDA_NAMES = {"msgpack": "msgpack-python"}
 
 
@@ -24,3 +27,42 @@ def test_the_conda_recipe_has_the_version_and_dependencies_of_the_package():
     assert RECIPE["requirements"]["run"] == wanted
     assert RECIPE["context"]["version"] == dask_dml.__version__
     assert RECIPE["about"]["summary"] == PROJECT["description"]
+
+
+def names_of(requirements):
+    return {re.match(r"[\w-]+", each).group().lower().replace("-", "_") for each in requirements}
+
+
+def imported_packages(nodes):
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            yield node.module.partition(".")[0]
+
+
+def test_every_imported_package_is_declared():
+    """An import at the top of a module needs a dependency; one in a function may use an extra."""
+    distributions = {"nats": "nats_py", "sklearn": "scikit_learn"}
+    required = names_of(PROJECT["dependencies"]) | sys.stdlib_module_names | {"dask_dml"}
+    extras = PROJECT["optional-dependencies"]
+    for_users = extras.keys() - {"dev", "docs", "lint", "test"}
+    optional = names_of(each for extra in for_users for each in extras[extra])
+    undeclared = set()
+    for path in [*ROOT.glob("dask_dml/**/*.py"), *ROOT.glob("datasets/*.py")]:
+        module = ast.parse(path.read_text("utf-8"))
+        # These modules are themselves only imported by the feature that needs the extra.
+        at_top = [] if path.name in LAZY_MODULES else module.body
+        for nodes, declared in ((at_top, required), (ast.walk(module), required | optional)):
+            undeclared |= {
+                (path.name, name)
+                for name in imported_packages(nodes)
+                if distributions.get(name, name) not in declared
+            }
+    assert not undeclared
+
+
+def test_calendar_versions_have_no_upper_bound():
+    """Such a bound says nothing about compatibility, and expires on New Year's Day."""
+    groups = [PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()]
+    assert not [each for group in groups for each in group if re.search(r"<=?20\d\d", each)]

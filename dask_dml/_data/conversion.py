@@ -15,9 +15,10 @@ from typing import Any
 
 import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection
+from dask.base import is_dask_collection, tokenize
 from numpy.typing import NDArray
 
+from dask_dml._compat.xarray import is_unread
 from dask_dml._data.compute import run
 from dask_dml._data.dask_arrays import (
     LazyRows,
@@ -64,7 +65,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
                 f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
                 f"{argument}.to_dask_dataframe()[[...]]"
             )
-        if values.chunks is None and not values._in_memory:  # `data` would read the whole file
+        if is_unread(values):
             chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
             return as_chunked_array(values.copy(deep=False), chunks)  # xarray caches a full read.
         return unwrap_array(values.data, argument)
@@ -78,8 +79,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
         meta = np.empty((0,) * values.ndim, dtype)
         return da.map_blocks(fill, values, dtype=dtype, meta=meta)
     if is_dask_frame(values):
-        name, rows = vars(values).get("_transformed", ("", None))
-        return rows if name == values._name else values  # In-place changes alter the name.
+        token, rows = vars(values).get("_transformed", ("", None))
+        return rows if token == tokenize(values) else values  # In-place changes alter the token.
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so its encoding no longer describes it.
         return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
@@ -112,7 +113,7 @@ def warn_of_order(*given: Any) -> None:
     ]
     if not frames or all(is_dask_collection(v) or v is None or isinstance(v, Real) for v in given):
         return
-    from dask_dml._data.partitions import has_arbitrary_order
+    from dask_dml._compat.dask import has_arbitrary_order
 
     if any(map(has_arbitrary_order, frames)):
         warnings.warn(

@@ -38,13 +38,13 @@ def is_dask_frame(values: Any) -> bool:
 
 
 def freeze_frames(*frames: Any) -> list[Any]:
-    """Freeze the partitioning of dask frames; see `dask_dml._data.partitions`.
+    """Freeze the partitioning of dask frames; see `dask_dml._compat.dask`.
 
     Call this before indexing or counting partitions. Results that users may assign to their own
     frame must be built on the unfrozen frame instead, so that Dask can see that the two are
     aligned.
     """
-    from dask_dml._data.partitions import freeze_partitions
+    from dask_dml._compat.dask import freeze_partitions
 
     return freeze_partitions(*frames)
 
@@ -67,13 +67,13 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
     ``lengths`` defaults to the lengths recorded on the input frame. `lazy_arrays` reads them later.
     """
     mapped = frame.map_partitions(function, meta=function(frame._meta))
-    mapped._lengths = mapped._name, lengths or _known_partitions(frame)
+    mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
     return mapped
 
 
 def _known_partitions(frame: Any) -> tuple[int, ...] | None:
-    name, lengths = vars(frame).get("_lengths", ("", None))
-    return lengths if name == frame._name else None  # In-place changes alter the name.
+    token, lengths = vars(frame).get("_lengths", ("", None))
+    return lengths if token == tokenize(frame) else None  # In-place changes alter the token.
 
 
 @dataclass(frozen=True, eq=False)
@@ -197,7 +197,10 @@ class EncodedRows(LazyRows):
             result = self.typed_frame.copy()
             result.columns = columns
         if self.ndim == 2:
-            result._transformed = result._name, self  # `unwrap_array` recovers this array from it.
+            result._transformed = (
+                tokenize(result),
+                self,
+            )  # `unwrap_array` recovers this array from it.
         return result
 
     def __dask_postpersist__(self) -> Any:
@@ -339,7 +342,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     """
     import dask.dataframe as dd
 
-    from dask_dml._data.partitions import count_partitions, freeze_partitions, share_source
+    from dask_dml._compat.dask import count_partitions, freeze_partitions, share_source
 
     frames: dict[int, dict[str, FramePartitions]] = {}
     frozen = freeze_partitions(*(parts.frame for parts in given.values()))
@@ -376,11 +379,11 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
         converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
     arrays = {}
     for alike, joined, lengths in converted:
+        keys = joined.__dask_keys__()
         for number, (name, parts) in enumerate(alike.items()):
-            key, across = f"{joined._name}-{name}", (0,) * (parts.meta.ndim - 1)
+            key, across = f"{keys[0][0]}-{name}", (0,) * (parts.meta.ndim - 1)
             own: Any = {
-                (key, i, *across): (itemgetter(number), part)
-                for i, part in enumerate(joined.__dask_keys__())
+                (key, i, *across): (itemgetter(number), part) for i, part in enumerate(keys)
             }
             graph = HighLevelGraph({layer: tasks, key: own}, {layer: set(), key: {layer}})
             chunks = (lengths, *((width,) for width in parts.meta.shape[1:]))

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
-from types import ModuleType
 from typing import TYPE_CHECKING, Any, cast
 
 import dask.array as da
@@ -226,7 +221,7 @@ def take_partitions(
     """
     import dask.dataframe as dd
 
-    from dask_dml._data.partitions import per_partition
+    from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
     wanted, starts = np.split(rows, np.cumsum(row_chunks)[:-1]), np.cumsum((0, *lengths))
@@ -260,34 +255,8 @@ def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
     return joined if order is None else joined.iloc[order]
 
 
-class _FramesFinder(MetaPathFinder):
-    """An import hook that registers the accessors as soon as dask.dataframe has been loaded."""
-
-    def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        if fullname != "dask.dataframe":
-            return None
-        sys.meta_path.remove(self)
-        spec = find_spec(fullname)
-        if spec is not None and spec.loader is not None:
-            load = spec.loader.exec_module
-
-            def load_and_register(module: ModuleType) -> None:
-                load(module)
-                register_accessors()
-
-            vars(spec.loader)["exec_module"] = load_and_register
-        return spec
-
-
 def register_accessors() -> None:
-    """Register the accessors now, or later when the program imports dask.dataframe.
-
-    We do not import it ourselves, because that takes as long as importing this whole package, and
-    most programs do not need it.
-    """
-    if "dask.dataframe" not in sys.modules:
-        sys.meta_path.insert(0, _FramesFinder())
-        return
+    """Let scikit-learn select rows of dask frames. This imports dask.dataframe, which is slow."""
     import dask.dataframe as dd
 
     # scikit-learn selects rows of a Series only if it has an `iloc` attribute.

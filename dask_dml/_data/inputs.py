@@ -48,6 +48,7 @@ _FLOATS = (np.float64, np.float32)
 _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
 
 # Every estimator imports this module, so from here on scikit-learn can index dask frames.
+# Workers do not import it at start-up, so they do not wait for dask.dataframe.
 register_accessors()
 
 

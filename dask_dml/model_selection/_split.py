@@ -159,7 +159,7 @@ def _open(data: Any) -> Any:
 def _are_partitioned_alike(given: Sequence[Any]) -> bool:
     if not all(map(is_dask_frame, given)):
         return False
-    from dask_dml._data.partitions import share_source
+    from dask_dml._compat.dask import share_source
 
     return share_source(given)
 
@@ -279,7 +279,7 @@ def _split_frames(
     Each row is assigned a value: its position, its time, a hash of its group or a random number.
     One threshold on that value selects the training rows, and a second one the test rows.
     """
-    from dask_dml._data.partitions import count_partitions, have_same_rows, per_partition
+    from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
 
     given = [*frames, *([] if key is None else [key])]
     is_aligned, given = have_same_rows(given), freeze_frames(*given)

@@ -237,7 +237,7 @@ def _with_groups(table: FrameEncoding, y: Any) -> Any:
     """
     import dask.dataframe as dd
 
-    from dask_dml._data.partitions import per_partition, share_source
+    from dask_dml._compat.dask import per_partition, share_source
 
     if is_dask_frame(y) and share_source([table.frame, y]):
         frame, y = freeze_frames(table.frame, y)

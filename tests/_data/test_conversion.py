@@ -392,14 +392,18 @@ def test_predicted_text_labels_can_be_written_to_parquet(model, tmp_path):
     assert pd.read_parquet(tmp_path)["predicted"].tolist() == model.predict(X).tolist()
 
 
-def test_frames_can_be_split_whichever_package_is_imported_first():
-    """Importing dask.dataframe takes long, so this package does not import it."""
+@pytest.mark.slow
+def test_frames_can_be_split_if_an_estimator_is_imported_first():
+    """Importing dask.dataframe takes long, so workers do not import it at start-up."""
     program = """
-import sys
-import tracemalloc
-from dask_dml.linear_model import Ridge
+import importlib, sys
+from dask_dml._data.packing import FIRST_IMPORTED
+for name in FIRST_IMPORTED:
+    importlib.import_module(name)
 assert "dask.dataframe" not in sys.modules
+from dask_dml.linear_model import Ridge
 import dask.dataframe
 assert hasattr(dask.dataframe.DataFrame, "take")
+assert not [each for each in sys.meta_path if "dask_dml" in type(each).__module__]
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 from dask.dataframe.io.parquet.arrow import ArrowDatasetEngine
 
-from dask_dml._data.partitions import freeze_partitions
+from dask_dml._compat.dask import freeze_partitions
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer

@@ -338,7 +338,7 @@ def encode_table(
         if findings or check.misread:
             warn_of_columns(check.judge([(len(rows), findings)]))
         return rows
-    from dask_dml._data.partitions import map_with_position
+    from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
     table = table[[name for name in table.columns if str(name) in encoder.columns]]

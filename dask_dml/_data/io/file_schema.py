@@ -74,7 +74,7 @@ def arrow(module: str = "") -> Any:
     try:
         return importlib.import_module(f"pyarrow.{module}".rstrip("."))
     except ImportError as error:
-        raise IngestError("ingest needs pyarrow: pip install 'dask-dml[frames]'") from error
+        raise IngestError("ingest needs pyarrow: pip install pyarrow") from error
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -48,10 +47,9 @@ def get_notations(table: Any) -> dict[str, Notation]:
     """Return the notation of each column that was read, including columns dropped since then."""
     frames = [table]
     if is_dask_frame(table):  # a merge drops `attrs`, so also look at the graph's inputs
-        frames = [table._meta]
-        for source in (node for node in table.expr.walk() if not node.dependencies()):
-            with suppress(NotImplementedError):  # the inputs of `from_delayed` are not frames
-                frames.append(source._meta)
+        from dask_dml._compat.dask import source_metas
+
+        frames = [table._meta, *source_metas(table)]
     recorded = [frame.attrs.get(ATTRIBUTE) for frame in frames if is_frame(frame)]
     notations: dict[str, set[Notation]] = {}
     for text in filter(None, recorded):

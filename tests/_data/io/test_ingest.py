@@ -485,7 +485,7 @@ def test_negative_weights_are_refused_and_no_store_remains(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_without_pyarrow_the_extra_to_install_is_named(monkeypatch):
+def test_without_pyarrow_the_package_to_install_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(IngestError, match=r"needs pyarrow: pip install 'dask-dml\[frames\]'"):
+    with pytest.raises(IngestError, match=r"needs pyarrow: pip install pyarrow"):
         ingest(FRAME, MemoryStore(), **USE)

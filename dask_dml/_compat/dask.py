@@ -1,4 +1,4 @@
-"""Freeze the partitioning of dask frames, so that each partition always has the same rows.
+"""The internals of Dask's DataFrame expressions, which we mostly need to freeze partitions.
 
 Dask plans every computation of a frame from scratch, and the plan depends on the requested result.
 The optimiser fuses Parquet reads if few columns are selected, skips files that a filter excludes,
@@ -12,6 +12,7 @@ is slow, so other modules import this one lazily.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import dask.dataframe as dd
@@ -127,6 +128,15 @@ def has_arbitrary_order(frame: Any) -> bool:
             return True
         nodes += inputs
     return False
+
+
+def source_metas(frame: Any) -> list[Any]:
+    """Return the ``meta`` of each source, such as a file reader, that a frame derives from."""
+    metas = []
+    for source in (node for node in frame.expr.walk() if not node.dependencies()):
+        with suppress(NotImplementedError):  # The inputs of `from_delayed` are not frames.
+            metas.append(source._meta)
+    return metas
 
 
 def share_source(frames: Sequence[Any]) -> bool:
