@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import sys
 import tomllib
@@ -15,6 +14,8 @@ import dask_dml
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
+IMPORT = re.compile(r"^( *)(?:from|import) (\w+)[\w.]*(?: import | as \w+|  #|$)", re.MULTILINE)
+# These modules are themselves only imported by the feature that needs the extra.
 LAZY_MODULES = {"_onnx.py"}
 CONDA_NAMES = {"msgpack": "msgpack-python"}
 
@@ -33,14 +34,6 @@ def names_of(requirements):
     return {re.match(r"[\w-]+", each).group().lower().replace("-", "_") for each in requirements}
 
 
-def imported_packages(nodes):
-    for node in nodes:
-        if isinstance(node, ast.Import):
-            yield from (alias.name.partition(".")[0] for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and not node.level:
-            yield node.module.partition(".")[0]
-
-
 def test_every_imported_package_is_declared():
     """An import at the top of a module needs a dependency; one in a function may use an extra."""
     distributions = {"nats": "nats_py", "sklearn": "scikit_learn"}
@@ -50,15 +43,10 @@ def test_every_imported_package_is_declared():
     optional = names_of(each for extra in for_users for each in extras[extra])
     undeclared = set()
     for path in [*ROOT.glob("dask_dml/**/*.py"), *ROOT.glob("datasets/*.py")]:
-        module = ast.parse(path.read_text("utf-8"))
-        # These modules are themselves only imported by the feature that needs the extra.
-        at_top = [] if path.name in LAZY_MODULES else module.body
-        for nodes, declared in ((at_top, required), (ast.walk(module), required | optional)):
-            undeclared |= {
-                (path.name, name)
-                for name in imported_packages(nodes)
-                if distributions.get(name, name) not in declared
-            }
+        for indent, name in IMPORT.findall(path.read_text("utf-8")):
+            is_lazy = indent or path.name in LAZY_MODULES
+            if distributions.get(name, name) not in (required | optional if is_lazy else required):
+                undeclared.add((path.name, name))
     assert not undeclared
 
 

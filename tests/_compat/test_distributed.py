@@ -157,7 +157,9 @@ def test_rpc_pools_reach_worker_handlers(client, scheduler, worker, run, monkeyp
     monkeypatch.setitem(worker.handlers, "fail", lambda: 1 / 0)
     for pool in (compat.connection_pool(client), scheduler.rpc, worker.rpc):
         assert run(compat.call_handler(pool, worker.address, "ping", DEADLINE_S)) == b"pong"
-    reply = run(compat.call_handler(scheduler.rpc, worker.address, "fail", DEADLINE_S))
+    reply = run(
+        compat.call_handler(compat.connection_pool(client), worker.address, "fail", DEADLINE_S)
+    )
     assert isinstance(reply, ZeroDivisionError)
 
 
