@@ -29,8 +29,8 @@ requirements:
     - dask >=2026.1
     - distributed >=2026.1
     - fsspec >=2025.3
-    - google-crc32c >=1.5,<2
-    - joblib >=1.4,<2
+    - google-crc32c >=1.6,<2
+    - joblib >=1.5,<2
     - lazy-loader >=0.4
     - llvmlite >=0.44,<1
     - msgpack-python >=1.0.2,<2
