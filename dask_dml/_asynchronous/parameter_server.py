@@ -24,6 +24,7 @@ import numpy as np
 
 from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Start, Until
 from dask_dml._asynchronous.transport.message import Message, decode, encode
+from dask_dml._utils import serialization
 
 # Maximum number of updates by which a primary may be ahead of its replica.
 _MAX_REPLICA_LAG = 256
@@ -93,20 +94,16 @@ class ServerState(ABC):
 
         Other attributes are identical in all processes, so they need not be copied.
         """
-        values, arrays = {}, {}
-        for part in self._parts():
-            for name, value in vars(part).items():
-                if isinstance(value, np.ndarray):
-                    arrays[name] = value
-                elif isinstance(value, int | float | str | dict):
-                    values[name] = value
-        return Message("state", values, arrays)
+        kinds = np.ndarray | np.generic | int | float | str | dict
+        parts = [{k: v for k, v in vars(p).items() if isinstance(v, kinds)} for p in self._parts()]
+        data, arrays = serialization.encode(parts)
+        return Message("state", {"data": data}, arrays)
 
     def load(self, saved: Message) -> None:
         """Restore the state from a snapshot made by `save`."""
-        state = {**saved.values, **saved.arrays}
-        for part in self._parts():
-            vars(part).update((name, state[name]) for name in vars(part) if name in state)
+        parts = serialization.decode(serialization.Encoded(saved.values["data"], saved.arrays))
+        for part, attributes in zip(self._parts(), parts, strict=True):
+            vars(part).update(attributes)
 
 
 class ServerHost:

@@ -1,26 +1,30 @@
 """Saves and loads models as arrays plus JSON, either whole or as one slice per party.
 
-A `Storable` estimator declares its fitted arrays, which are saved along with its parameters.
-Transformers are saved with all their attributes. Nothing is pickled, and `load_model` only
-instantiates classes from an allowlist (see `_get_class`), whatever the store contains.
+Every estimator that can be saved has a *state*: a dict that `_state` returns and `_restore` takes,
+and that `_utils.serialization` encodes. A `Storable` estimator declares which fitted attributes go
+into it, while the state of a transformer is all of its attributes. Nothing is pickled, and
+`load_model` only instantiates the classes that `_get_class` allows, whatever the store contains.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from inspect import signature
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._data.columns import dates, encoders, parse_text, schema, select_encoder
+from dask_dml._engine.environment import describe_environment
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.serialization import Encoded, decode, encode, get_fields
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
     DaskDMLError,
@@ -43,14 +47,19 @@ _PARTS = {
 }
 # Transformers may also contain these classes. Each maps to its module and to a function that
 # extracts the constructor arguments from an instance.
-_OBJECTS: dict[str, tuple[str, Callable[[Any], tuple[Any, ...]]]] = {
-    "BSpline": ("scipy.interpolate", attrgetter("t", "c", "k", "extrapolate")),
-    "CategoricalDtype": ("pandas", attrgetter("categories", "ordered")),
-    "Index": ("pandas", lambda index: (index.tolist(), str(index.dtype))),
+_OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
+    "BSpline": (
+        "scipy.interpolate",
+        lambda spline: {name: getattr(spline, name) for name in ("t", "c", "k", "extrapolate")},
+    ),
+    "CategoricalDtype": ("pandas", lambda t: {"categories": t.categories, "ordered": t.ordered}),
+    "Index": ("pandas", lambda index: {"data": index.tolist(), "dtype": str(index.dtype)}),
 }
-# Only the party that holds the target may see these attributes. The parameters are among them
-# because `class_weight`, for example, reveals the classes.
-_OF_TARGET = ("parameters", "classes", "gap", "n_iter", "n_passes")
+# Each Zarr array costs two files, and a transformer may have a small array for every column.
+_INLINE_BELOW = 1_000
+# Every party may see these entries of a model's state. The rest is for the party that holds the
+# target. That includes the parameters, because `class_weight`, for example, reveals the classes.
+_SHARED = ("estimator", "environment", "n_features", "ownership")
 
 
 @dataclass(frozen=True)
@@ -68,19 +77,14 @@ class Ownership:
         start, stop = self.columns[owner]
         return f"party {owner!r}, columns {start} to {stop - 1}"
 
-    @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> Self:
-        """Create an instance from its JSON form, restoring the order of the column ranges."""
-        spans = sorted(values["columns"].items(), key=lambda item: tuple(item[1]))
-        columns = {owner: (start, stop) for owner, (start, stop) in spans}
-        return cls(values["fit"], columns, values["target"])
 
-
-class Saved(NamedTuple):
-    """The serialized form of a fitted model: arrays plus JSON-serializable attributes."""
-
-    arrays: dict[str, NDArray[Any]]
-    attributes: dict[str, Any]
+# The dataclasses that a saved model may contain.
+_RECORDS = (
+    Ownership, dates.TrainingPeriod, parse_text.NumberFormat, schema.ColumnSchema,
+    select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
+    encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
+    encoders.TimeEncoder, encoders.WordEncoder,
+)  # fmt: skip
 
 
 def save(
@@ -123,27 +127,65 @@ def save(
     >>> loaded.coef_.tolist() == model.coef_.tolist()
     True
     """
-    saved = model if isinstance(model, Saved) else saved_form(model)
+    _write(_encode_model(model), store, overwrite, storage_options)
+
+
+def _write(
+    model: Encoded, store: Any, overwrite: bool, storage_options: Mapping[str, Any] | None
+) -> None:
     # Imported here because zarr is slow to import.
     from dask_dml._data.zarr.atomic_write import save_arrays
 
-    save_arrays(store, *saved, overwrite=overwrite, storage_options=storage_options)
+    save_arrays(store, dict(model.arrays), model.data, overwrite, storage_options)
 
 
-def saved_form(model: Any) -> Saved:
-    """Return the arrays and attributes of a fitted estimator or pipeline."""
-    if isinstance(model, Pipeline):
-        arrays: dict[str, NDArray[Any]] = {}
-        steps = []
-        for number, (name, step) in enumerate(model.steps):
-            saved = Saved({}, {}) if step in (None, "passthrough") else saved_form(step)
-            arrays |= {f"{number}/{key}": values for key, values in saved.arrays.items()}
-            steps.append({"name": name, "attributes": saved.attributes})
-        return Saved(arrays, {"kind": PIPELINE, "steps": steps})
-    if not hasattr(model, "_saved"):
+def _encode_model(model: Any) -> Encoded:
+    """Encode a fitted estimator or pipeline. The arrays of a step go into a numbered folder."""
+    if not isinstance(model, Pipeline):
+        return encode(_describe(model), _get_state, _INLINE_BELOW)
+    steps, arrays = [], {}
+    for number, (name, step) in enumerate(model.steps):
+        encoded = Encoded({}, {}) if step in (None, "passthrough") else _encode_model(step)
+        arrays |= {f"{number}/{key}": values for key, values in encoded.arrays.items()}
+        steps.append({"name": name, "attributes": encoded.data})
+    return Encoded({"kind": PIPELINE, "steps": steps}, arrays)
+
+
+def _describe(model: Any) -> dict[str, Any]:
+    """Return the state of a fitted estimator, along with its class name and environment."""
+    if not isinstance(model, Storable | SavedWhole):
         raise _cannot_save(model)
-    saved_model: Saved = model._saved()
-    return saved_model
+    check_is_fitted(model)
+    state = _get_estimator_state(model)
+    return {"kind": WHOLE, "estimator": type(model).__name__} | (
+        state
+        if isinstance(model, Storable)
+        else {"environment": describe_environment(), "state": state}
+    )
+
+
+def _get_state(value: Any) -> dict[str, Any] | None:
+    """Return the state of an object inside a model, or None if `load_model` could not create it."""
+    if isinstance(value, BaseEstimator):
+        return _get_estimator_state(value)
+    if (name := type(value).__name__) in _OBJECTS:
+        return _OBJECTS[name][1](value)
+    return get_fields(value) if type(value) in _RECORDS else None
+
+
+def _get_estimator_state(estimator: Any) -> dict[str, Any]:
+    try:
+        known = _get_estimator_class(type(estimator).__name__)
+    except LookupError:
+        raise _cannot_save(estimator) from None
+    if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
+        return {"parameters": estimator._plain_params()}  # an unfitted branch of a transformer
+    if isinstance(estimator, Storable | SavedWhole):
+        return estimator._state()
+    # A scikit-learn transformer inside one of ours is loaded as our subclass of the same name.
+    if issubclass(known, type(estimator)) and not issubclass(known, Storable):
+        return dict(vars(estimator))
+    raise _cannot_save(estimator)
 
 
 def _cannot_save(model: Any) -> IncompatibleError:
@@ -174,7 +216,8 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
     -------
     estimator or sklearn.pipeline.Pipeline
         The fitted model, with the default runtime, checkpoint and callbacks. A single party's slice
-        contains only that party's columns of `coef_`, and cannot predict.
+        contains only that party's columns of `coef_`, and cannot predict. An estimator's
+        `environment_` still lists the library versions and BLAS kernels of its fit.
 
     Raises
     ------
@@ -201,12 +244,12 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
 
     check_options(storage_options, store, "store")
     is_list = isinstance(store, list | tuple)
-    loaded = [
-        (without_secrets(each), Saved(*load_arrays(each, options_of(each, storage_options))))
-        for each in (store if is_list else [store])
-    ]
+    loaded = []
+    for each in store if is_list else [store]:
+        arrays, attributes = load_arrays(each, options_of(each, storage_options))
+        loaded.append((without_secrets(each), Encoded(attributes, arrays)))
     try:
-        return _restore(join_slices(loaded) if is_list else loaded[0][1])
+        return _from_description(_join_slices(loaded)) if is_list else _decode_model(loaded[0][1])
     except DaskDMLError:
         raise
     except MALFORMED_CONTENT_ERRORS as error:
@@ -215,29 +258,51 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
         ) from error
 
 
-def _restore(saved: Saved) -> Any:
-    """Rebuild an estimator or pipeline from the output of `saved_form`."""
-    arrays, attributes = saved
-    kind = attributes.get("kind")
-    if kind == PIPELINE:
-        steps = []
-        for number, step in enumerate(attributes["steps"]):
-            prefix = f"{number}/"
-            own = {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
-            made = _restore(Saved(own, step["attributes"])) if step["attributes"] else "passthrough"
-            steps.append((step["name"], made))
-        return Pipeline(steps)
-    if kind not in (WHOLE, SLICE):
+def _decode_model(model: Encoded) -> Any:
+    """Rebuild an estimator or pipeline from the output of `_encode_model`."""
+    if (kind := model.data.get("kind")) in (WHOLE, SLICE):
+        return _from_description(decode(model, _get_class))
+    if kind != PIPELINE:
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
-    if "state" in attributes:
-        return from_json({name: attributes[name] for name in ("estimator", "state")}, arrays)
-    # A slice has no parameters unless it belongs to the party that holds the target.
-    parameters = attributes["parameters"] or {}
-    estimator = _get_class(attributes["estimator"])
-    return estimator(**{k: from_json(v) for k, v in parameters.items()})._restore(saved)
+    steps = []
+    for number, step in enumerate(model.data["steps"]):
+        prefix, data = f"{number}/", step["attributes"]
+        own = {k.removeprefix(prefix): v for k, v in model.arrays.items() if k.startswith(prefix)}
+        steps.append((step["name"], _decode_model(Encoded(data, own)) if data else "passthrough"))
+    return Pipeline(steps)
 
 
-def _get_class(name: str) -> Any:
+def _from_description(model: dict[str, Any]) -> Any:
+    """Rebuild an estimator from the output of `_describe`."""
+    cls = _get_estimator_class(model["estimator"])
+    return _build_estimator(cls, **(model if issubclass(cls, Storable) else model["state"]))
+
+
+def _build_estimator(cls: Any, /, **state: Any) -> Any:
+    if issubclass(cls, Storable):
+        # A slice has no parameters unless it belongs to the party that holds the target.
+        estimator = cls(**(state["parameters"] or {}))
+        if "n_features" in state:
+            estimator._restore(state)
+        return estimator
+    estimator = object.__new__(cls)
+    # A later version of scikit-learn may have added parameters, which get their default values.
+    parameters = signature(cls).parameters.values()
+    defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+    getattr(cls, "_restore", SavedWhole._restore)(estimator, defaults | state)
+    return estimator
+
+
+def _get_class(name: str) -> Callable[..., Any]:
+    """Look up a class in the allow-list, and return what creates an instance from its state."""
+    if name in _OBJECTS:
+        constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name][0]), name)
+        return constructor
+    records = {record.__name__: record for record in _RECORDS}
+    return records.get(name) or partial(_build_estimator, _get_estimator_class(name))
+
+
+def _get_estimator_class(name: str) -> Any:
     """Look up a class by name among this package's public estimators and `_PARTS`."""
     if name in _PARTS:
         return getattr(import_module(_PARTS[name]), name)
@@ -252,45 +317,43 @@ def _get_class(name: str) -> Any:
 # -- per-party slices ---------------------------------------------------------------------------
 
 
-def slice_of(model: Saved, owner: str) -> Saved:
-    """Return the part of a saved model that belongs to one party.
+def _slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
+    """Return the part of a model's description that belongs to one party.
 
     A slice contains the party's coefficients and feature names. Everything else, such as the
-    intercept, goes into the slice of the party that holds the target.
+    intercept, is None except in the slice of the party that holds the target.
     """
-    ownership = model.attributes.get("ownership", {"columns": {}})
-    owners = ownership["columns"]
+    ownership = model["ownership"]
+    owners = {} if ownership is None else ownership.columns
     if owner not in owners:
         had = f"columns of {', '.join(map(repr, owners))}" if owners else "no parties' columns"
         raise IncompatibleError(
-            f"{model.attributes['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
+            f"{model['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
             "of those parties, or leave owner out to save the whole model"
         )
     start, stop = owners[owner]
-    arrays = {"coef": np.ascontiguousarray(model.arrays["coef"][..., start:stop])}
-    names = model.attributes["feature_names"]
-    attributes = model.attributes | {
+    names, is_target = model["feature_names"], owner == ownership.target
+    visible = {key: value if is_target or key in _SHARED else None for key, value in model.items()}
+    return visible | {
         "kind": SLICE,
         "owner": owner,
+        "coef": np.ascontiguousarray(model["coef"][..., start:stop]),
         "feature_names": None if names is None else names[start:stop],
     }
-    if owner == ownership["target"]:
-        return Saved(model.arrays | arrays, attributes)
-    return Saved(arrays, attributes | dict.fromkeys(_OF_TARGET))
 
 
-def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
+def _join_slices(slices: Sequence[tuple[str, Encoded]]) -> dict[str, Any]:
     """Reassemble a model from all of its slices, given as (store, content) pairs in any order."""
-    by_party: dict[str, tuple[str, Saved]] = {}
+    by_party: dict[str, tuple[str, dict[str, Any]]] = {}
     ownership: Ownership | None = None
-    for url, saved in slices:
-        arrays, attributes = saved
-        if attributes["kind"] != SLICE:
+    for url, encoded in slices:
+        if encoded.data["kind"] != SLICE:
             raise IncompatibleError(
                 f"{url} holds a whole model, and not the slice of a party: load it alone, with "
                 f"load_model({url!r})"
             )
-        own, owner = Ownership.from_json(attributes["ownership"]), attributes["owner"]
+        part = decode(encoded, _get_class)
+        own, owner = part["ownership"], part["owner"]
         ownership = ownership or own
         if own != ownership:
             raise IncompatibleError(
@@ -302,13 +365,13 @@ def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
                 f"{by_party[owner][0]} and {url} both hold the slice of "
                 f"{ownership.describe(owner)}: give each slice once"
             )
-        (start, stop), width = ownership.columns[owner], arrays["coef"].shape[-1]
+        (start, stop), width = ownership.columns[owner], part["coef"].shape[-1]
         if width != stop - start:
             raise StoreFormatError(
                 f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
                 f"needs {stop - start}: the store was changed; save the model again"
             )
-        by_party[owner] = url, saved
+        by_party[owner] = url, part
     if ownership is None:
         raise IncompatibleError(
             "load_model([]) has nothing to load: give the slices of all parties"
@@ -320,12 +383,10 @@ def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
             f"slices of {', '.join(map(repr, ownership.columns))}"
         )
     in_order = [by_party[owner][1] for owner in ownership.columns]
-    arrays, attributes = by_party[ownership.target][1]
-    whole = {key: value for key, value in attributes.items() if key != "owner"} | {"kind": WHOLE}
+    whole = by_party[ownership.target][1] | {"owner": None}
     if whole["feature_names"] is not None:
-        whole["feature_names"] = [n for each in in_order for n in each.attributes["feature_names"]]
-    coef = np.concatenate([each.arrays["coef"] for each in in_order], axis=-1)
-    return Saved(arrays | {"coef": coef}, whole)
+        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
+    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
 
 
 # -- estimators ---------------------------------------------------------------------------------
@@ -334,10 +395,13 @@ def join_slices(slices: Sequence[tuple[str, Saved]]) -> Saved:
 class SavedWhole:
     """Mixin for transformers, which are saved with all of their attributes."""
 
-    def _saved(self) -> Saved:
-        check_is_fitted(self)
-        arrays: dict[str, NDArray[Any]] = {}
-        return Saved(arrays, {"kind": WHOLE} | as_json(type(self).__name__, self, arrays))
+    def _state(self) -> dict[str, Any]:
+        """Return the parameters and fitted attributes to save."""
+        return dict(vars(self))
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        """Set the attributes of a blank instance from the output of `_state`."""
+        vars(self).update(state)
 
 
 class Storable(BaseEstimator):
@@ -399,54 +463,45 @@ class Storable(BaseEstimator):
         IncompatibleError
             If `owner` holds no features of this model, or the model is itself a slice.
         """
-        saved = self._saved()
-        save(saved if owner is None else slice_of(saved, owner), store, overwrite, storage_options)
+        model = _describe(self) if owner is None else _slice_of(_describe(self), owner)
+        _write(encode(model, _get_state, _INLINE_BELOW), store, overwrite, storage_options)
 
-    def _saved(self) -> Saved:
+    def _state(self) -> dict[str, Any]:
+        """Return what is saved, under the keys that `docs/other-languages.md` documents."""
         self._check_whole("be saved again")
         names, classes = getattr(self, "feature_names_in_", None), getattr(self, "classes_", None)
-        arrays = {name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted}
-        numbers = {name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted_numbers}
-        idle = {name: getattr(self, name) for name in sorted(names_without_effect(self))}
-        plain = str | int | float | np.generic | None  # excludes objects such as a RandomState
-        parameters = {name: as_json(name, v) for name, v in idle.items() if isinstance(v, plain)}
-        attributes = {
-            "kind": WHOLE,
-            "estimator": type(self).__name__,
-            "parameters": self._plain_params() | parameters,
-            "n_features": int(self.n_features_in_),
-            "feature_names": None if names is None else [str(name) for name in names],
-            "classes": None,
-            **{name: None if np.isnan(n).any() else n.tolist() for name, n in numbers.items()},
-        }
         if classes is not None:
             dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
-            attributes["classes"] = {"dtype": dtype, "values": classes.tolist()}
-        if self._ownership is not None:
-            attributes["ownership"] = asdict(self._ownership)
-        return Saved(arrays, attributes)
+            classes = {"dtype": dtype, "values": _as_plain(classes.tolist())}
+        idle = {name: _as_plain(getattr(self, name)) for name in sorted(names_without_effect(self))}
+        # Parameters without effect are kept unless they are objects, such as a RandomState.
+        idle = {name: v for name, v in idle.items() if isinstance(v, str | int | float | None)}
+        return {
+            "parameters": self._plain_params() | idle,
+            "environment": getattr(self, "environment_", None) or describe_environment(),
+            "n_features": int(self.n_features_in_),
+            "feature_names": None if names is None else [str(name) for name in names],
+            "classes": classes,
+            "ownership": self._ownership,
+            **{name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted},
+            **{name: _as_plain(getattr(self, f"{name}_")) for name in self._fitted_numbers},
+        }
 
-    def _restore(self, saved: Saved) -> Self:
-        """Set the fitted attributes from the saved form. A slice may lack some of them."""
-        arrays, attributes = saved
-        if (labels := attributes["classes"]) is not None:
+    def _restore(self, state: dict[str, Any]) -> None:
+        """Set the fitted attributes from the output of `_state`. A slice may lack some of them."""
+        for name in (*self._fitted, *self._fitted_numbers):
+            if (value := state[name]) is not None:
+                is_array = isinstance(value, np.ndarray | list)
+                setattr(self, f"{name}_", np.asarray(value)[()] if is_array else value)
+        if (labels := state["classes"]) is not None:
             self.classes_ = np.asarray(labels["values"], dtype=labels["dtype"])
-        for name, values in arrays.items():
-            setattr(self, f"{name}_", values if values.ndim else values[()])
-        self.n_features_in_ = int(attributes["n_features"])
-        if attributes["feature_names"] is not None:
-            self.feature_names_in_ = np.asarray(attributes["feature_names"], dtype=object)
-        for name in self._fitted_numbers if attributes["parameters"] is not None else ():
-            value = attributes[name]
-            value = np.asarray(value) if isinstance(value, list) else value
-            setattr(self, f"{name}_", np.nan if value is None else value)
-        if "ownership" in attributes:
-            self._ownership = Ownership.from_json(attributes["ownership"])
-            if (owner := attributes.get("owner")) is not None:
-                self._slice_owner = owner
-                start, stop = self._ownership.columns[owner]
-                self.n_features_in_ = stop - start
-        return self
+        if state["feature_names"] is not None:
+            self.feature_names_in_ = np.asarray(state["feature_names"], dtype=object)
+        self.environment_, self._ownership = state["environment"], state["ownership"]
+        self.n_features_in_, self._slice_owner = int(state["n_features"]), state.get("owner")
+        if self._slice_owner is not None:
+            start, stop = state["ownership"].columns[self._slice_owner]
+            self.n_features_in_ = stop - start
 
     def _check_whole(self, action: str) -> None:
         """Raise an error if the model is not fitted, or is only one party's slice."""
@@ -460,115 +515,19 @@ class Storable(BaseEstimator):
             )
 
     def _plain_params(self) -> dict[str, Any]:
-        """Return the parameters that affect the result, in JSON-serializable form.
-
-        Equal parameters must give equal JSON, because checkpoints use it to identify their fit.
-        """
+        """Return the parameters that affect the result; see `_as_plain`."""
         ignored = {"runtime", "checkpoint", "callbacks"} | names_without_effect(self)
-        params = {}
-        for name, value in self.get_params(deep=False).items():
-            if isinstance(value, dict):
-                value = dict(sorted(value.items(), key=repr))
-            elif isinstance(value, tuple | np.ndarray):
-                value = list(value)
-            if name not in ignored:
-                params[name] = as_json(name, value)
-        return params
+        parameters = self.get_params(deep=False)
+        return {name: _as_plain(v) for name, v in parameters.items() if name not in ignored}
 
 
-# -- JSON ---------------------------------------------------------------------------------------
+def _as_plain(value: Any) -> Any:
+    """Convert NumPy values to Python's, tuples to lists, and sort dicts.
 
-
-def as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None = None) -> Any:
-    """Convert a parameter, a fitted transformer or one of its attributes to a JSON-ready value.
-
-    If the transformer contains fitted models, their arrays are added to ``arrays``.
+    Equal parameters must be stored identically, because checkpoints use them to identify their fit.
     """
-    if isinstance(value, np.generic):
-        value = value.item()
-    if isinstance(value, BaseEstimator):
-        return _estimator_as_json(name, value, arrays)
-    if isinstance(value, np.ndarray):
-        return {"array": as_json(name, value.tolist()), "dtype": value.dtype.str}
-    if isinstance(value, np.dtype):
-        return {"dtype": value.str}
-    if isinstance(value, type) and issubclass(value, np.generic):
-        return {"type": np.dtype(value).str}
+    if isinstance(value, np.ndarray | np.generic):
+        return value.tolist()
     if isinstance(value, dict):
-        return {"items": [[as_json(name, k), as_json(str(k), v, arrays)] for k, v in value.items()]}
-    if (kind := type(value).__name__) in _OBJECTS:
-        return {"made": [kind, *as_json(name, [*_OBJECTS[kind][1](value)])]}
-    if isinstance(value, slice):
-        return {"slice": [value.start, value.stop]}
-    if isinstance(value, tuple):
-        return {"tuple": as_json(name, list(value), arrays)}
-    if isinstance(value, set | frozenset):
-        return {"set": as_json(name, sorted(value))}
-    if isinstance(value, list):
-        return [as_json(name, item, arrays) for item in value]
-    if isinstance(value, float) and not np.isfinite(value):
-        return {"float": str(value)}
-    if value is None or isinstance(value, str | int | float | bool):
-        return value
-    raise TypeError(f"the parameter {name}={value!r} cannot be written to a store")
-
-
-def _estimator_as_json(name: str, value: Any, arrays: dict[str, NDArray[Any]] | None) -> Any:
-    kind = type(value).__name__
-    try:
-        known = _get_class(kind)
-    except LookupError:
-        raise _cannot_save(value) from None
-    if issubclass(known, SavedWhole) or kind in _PARTS:
-        state = value._state() if hasattr(value, "_state") else vars(value)
-        return {"estimator": kind, "state": as_json(name, dict(state), arrays)}
-    if not hasattr(value, "_saved"):
-        raise _cannot_save(value)
-    if arrays is None or not hasattr(value, "n_features_in_"):  # only its parameters matter
-        if isinstance(value, Storable):
-            return {"estimator": kind, "parameters": value._plain_params()}
-        parameters = {k: as_json(k, v) for k, v in value.get_params(deep=False).items()}
-        return {"estimator": kind, "parameters": parameters}
-    saved = value._saved()
-    keys = {key: f"{len(arrays)}-{key}" for key in saved.arrays}
-    arrays |= {keys[key]: values for key, values in saved.arrays.items()}
-    return {"model": saved.attributes, "arrays": keys}
-
-
-def from_json(value: Any, arrays: Mapping[str, NDArray[Any]] | None = None) -> Any:
-    """Rebuild a value from the output of `as_json`."""
-    if isinstance(value, list):
-        return [from_json(item, arrays) for item in value]
-    if not isinstance(value, dict):
-        return value
-    if "model" in value:
-        own = {key: (arrays or {})[stored] for key, stored in value["arrays"].items()}
-        return _restore(Saved(own, value["model"]))
-    if "parameters" in value:
-        parameters = {key: from_json(item) for key, item in value["parameters"].items()}
-        return _get_class(value["estimator"])(**parameters)
-    if "estimator" in value:
-        made = object.__new__(_get_class(value["estimator"]))
-        vars(made).update(from_json(value["state"], arrays))
-        return made
-    if "array" in value:
-        return np.array(from_json(value["array"]), dtype=value["dtype"])
-    ((kind, content),) = value.items()
-    return _READERS[kind](from_json(content, arrays))
-
-
-def _make(kind: str, *arguments: Any) -> Any:
-    return getattr(import_module(_OBJECTS[kind][0]), kind)(*arguments)
-
-
-_READERS: dict[str, Callable[[Any], Any]] = {
-    "dtype": np.dtype,
-    "float": float,
-    "items": dict,
-    "made": lambda parts: _make(*parts),
-    "list": list,  # an earlier format stored lists of transformers under this key
-    "set": set,
-    "slice": lambda ends: slice(*ends),
-    "tuple": tuple,
-    "type": lambda code: np.dtype(code).type,
-}
+        return dict(sorted(((_as_plain(k), _as_plain(v)) for k, v in value.items()), key=repr))
+    return [*map(_as_plain, value)] if isinstance(value, list | tuple) else value

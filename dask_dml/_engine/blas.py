@@ -90,6 +90,11 @@ def blas_name() -> str:
     return ", ".join(sorted(names))
 
 
+def blas_version() -> str:
+    """Return the version of each BLAS library in use; NumPy and SciPy may each bundle their own."""
+    return ", ".join(sorted({str(lib.version) for lib in _blas.libraries}))
+
+
 def blas_environment() -> dict[str, str]:
     """Return environment variables that make new processes use this process's BLAS kernels."""
     kernels = {_architecture(lib) for lib in _blas.libraries if lib.internal_api == "openblas"}

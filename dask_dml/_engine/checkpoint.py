@@ -32,8 +32,9 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import Executor, RoundResult
-from dask_dml._engine.solver import Solver, StoredState
+from dask_dml._engine.solver import Solver
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
@@ -218,14 +219,13 @@ class CheckpointManager:
                     "that version, give checkpoint= another location, or remove "
                     f"{self._place.url}"
                 )
-            record: dict[str, Any] = json.loads(arrays["record"].tobytes())
-            numbers = record["numbers"]
-            sizes = [np.dtype(dtype).itemsize * math.prod(shape) for _, dtype, shape in numbers]
-            parts = np.split(arrays["numbers"], np.cumsum(sizes)[:-1])
-            record["arrays"] = {
-                name.removeprefix("state/"): values.copy().view(dtype).reshape(shape)
-                for (name, dtype, shape), values in zip(numbers, parts, strict=True)
-            }
+            try:
+                record: dict[str, Any] = from_bytes(arrays["record"].tobytes())
+            except MALFORMED_CONTENT_ERRORS as error:
+                raise StoreFormatError(
+                    f"{place.url} does not hold a checkpoint that this version reads: {error!r}. "
+                    "Give checkpoint= another location"
+                ) from error
             evidence = f"{place.url} of run {record['run']}"
             if damaged:
                 evidence += f"; skipped as incomplete: {', '.join(damaged)}"
@@ -278,10 +278,10 @@ class CheckpointManager:
             {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
         ]
         try:
-            state = solver.restore(StoredState(record["arrays"], record["reasons"]))
+            state = solver.restore(Encoded(*record["state"]))
         except MALFORMED_CONTENT_ERRORS as error:
             raise self._mismatch_error(
-                "its state is that of another version of dask_dml"
+                f"its state does not have the fields and types of the solver's first ({error!r})"
             ) from error
         return Progress(state, record["n_rounds"], record["passes"])
 
@@ -390,10 +390,9 @@ class CheckpointManager:
         from dask_dml._data.zarr.atomic_write import remove_abandoned, save_arrays
         from dask_dml._data.zarr.locations import remove
 
-        arrays, texts = StoredState.of(progress.state)
         record = {
-            "numbers": [[f"state/{name}", a.dtype.str, a.shape] for name, a in arrays.items()],
-            "reasons": texts,
+            # The state is encoded separately, because only the solver can decode it.
+            "state": [*encode(progress.state)],
             "n_rounds": progress.n_rounds,
             "passes": progress.passes,
             "run": self._run_id,
@@ -401,14 +400,8 @@ class CheckpointManager:
             "history": self._log.rows,
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
-        text = json.dumps(record, default=np.generic.item)
-        # Each object in a bucket costs a request, so everything is packed into two arrays: the raw
-        # bytes of all numbers, and the rest as JSON. The JSON is stored as an array because arrays
-        # are checked for corruption and Zarr attributes are not.
-        content = {
-            "numbers": np.frombuffer(b"".join(a.tobytes() for a in arrays.values()), np.uint8),
-            "record": np.frombuffer(text.encode(), dtype=np.uint8),
-        }
+        # Each object in a bucket costs a request, so everything is packed into one array.
+        content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
         if name in earlier:  # a corrupt checkpoint of the same round
@@ -435,6 +428,8 @@ def describe_fit(
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
+    # Encoded arguments are comparable even if they contain NaN or arrays.
+    arguments = encode(arguments, inline_below=math.inf).data
     return {
         "estimator": estimator,
         **{f"argument {name!r}": value for name, value in arguments.items()},

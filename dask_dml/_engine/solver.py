@@ -7,14 +7,14 @@ result. A state is plain data, so it can be checkpointed between rounds and rest
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, is_dataclass, replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 
 from dask_dml._engine.query import Query, Step
-from dask_dml._utils.typing import Array
+from dask_dml._utils.serialization import Encoded, decode, get_fields
 
 # Stopping reasons. These strings are stored in checkpoints and in `history_`.
 CONVERGED = "converged"
@@ -74,8 +74,9 @@ def check_convergence(
 class State:
     """The state of a solver after a round.
 
-    To support checkpoints, the fields of a subclass must be numbers, strings, numeric arrays, or
-    dataclasses of these.
+    To support checkpoints, the fields of a subclass must be numbers, strings, arrays, None, or
+    lists, tuples, dicts and dataclasses of these. A checkpoint can only restore dataclasses of the
+    types that occur in the solver's initial state.
 
     Examples
     --------
@@ -170,10 +171,20 @@ class Solver(Generic[S]):
         """
         return ""
 
-    def restore(self, stored: StoredState) -> S:
-        """Rebuild a state exactly from its stored form."""
-        state: S = stored.build(self.start())
+    def restore(self, stored: Encoded) -> S:
+        """Rebuild a state exactly from its encoded form."""
+        state: S = decode(stored, _record_types(self.start()).__getitem__)
         return state
+
+
+def _record_types(value: Any) -> dict[str, type]:
+    """Return the types of all records that a value contains, including its own, by name."""
+    if (record := get_fields(value)) is not None:
+        return _record_types(record) | {type(value).__name__: type(value)}
+    if not isinstance(value, dict | list | tuple):
+        return {}
+    items = value.values() if isinstance(value, dict) else value
+    return {name: kind for item in items for name, kind in _record_types(item).items()}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -225,64 +236,16 @@ class SequentialSolver(Solver[SequentialState]):
         second = self.second_solver.start()
         return replace(state, second=second, reason=second.reason)
 
-    def restore(self, stored: StoredState) -> SequentialState:
-        state: SequentialState = stored.build(self.start())
-        if first := stored.select("first"):
-            state = replace(state, first=self._first.restore(first))
-        if second := stored.select("second"):
-            self.second_solver = self._make_second(state.first)
-            state = replace(state, second=self.second_solver.restore(second))
-        return state
+    def restore(self, stored: Encoded) -> SequentialState:
+        parts = stored.split_record()
+        first, second = self._first.restore(parts["first"]), None
+        if first.reason:
+            self.second_solver = self._make_second(first)
+            second = self.second_solver.restore(parts["second"])
+        base = {field.name: decode(parts[field.name]) for field in fields(State)}
+        return SequentialState(first=first, second=second, **base)
 
 
 def _base_fields(state: State) -> dict[str, Any]:
     """Return the values of the fields that are defined on the `State` base class."""
     return {field.name: getattr(state, field.name) for field in fields(State)}
-
-
-class StoredState(NamedTuple):
-    """A state flattened into numeric arrays and strings, so that it can be stored without pickle.
-
-    The fields of a nested dataclass get keys such as ``first/point``.
-    """
-
-    arrays: Mapping[str, Array]
-    texts: Mapping[str, str]
-
-    @classmethod
-    def of(cls, state: Any) -> StoredState:
-        """Flatten a state."""
-        arrays: dict[str, Array] = {}
-        texts: dict[str, str] = {}
-        for field in fields(state):
-            value = getattr(state, field.name)
-            if is_dataclass(value):
-                nested = cls.of(value)
-                arrays |= {f"{field.name}/{name}": array for name, array in nested.arrays.items()}
-                texts |= {f"{field.name}/{name}": text for name, text in nested.texts.items()}
-            elif isinstance(value, str):
-                texts[field.name] = value
-            elif value is not None:
-                arrays[field.name] = np.asarray(value)
-        return cls(arrays, texts)
-
-    def select(self, name: str) -> StoredState | None:
-        """Return the nested state stored under a field name, or None if there is none."""
-        start = f"{name}/"
-        arrays = {k.removeprefix(start): a for k, a in self.arrays.items() if k.startswith(start)}
-        texts = {k.removeprefix(start): r for k, r in self.texts.items() if k.startswith(start)}
-        return StoredState(arrays, texts) if arrays else None
-
-    def build(self, like: Any) -> Any:
-        """Rebuild a dataclass, using ``like`` as the template for its type and nested types."""
-        values: dict[str, Any] = {}
-        for field in fields(like):
-            name, value = field.name, getattr(like, field.name)
-            if is_dataclass(value) and (nested := self.select(name)) is not None:
-                values[name] = nested.build(value)
-            elif name in self.texts:
-                values[name] = self.texts[name]
-            elif name in self.arrays:
-                array = self.arrays[name]
-                values[name] = array if array.ndim else array.item()
-        return type(like)(**values)

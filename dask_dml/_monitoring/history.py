@@ -13,6 +13,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.fault_events import (
     DISAGREE,
     DISAGREE_ADVICE,
@@ -251,7 +252,8 @@ class History:
         Returns
         -------
         DataFrame
-            Its ``attrs`` hold `solver`, `why`, `where` and `layout` (see `History`). Its columns:
+            Its ``attrs`` hold `solver`, `why`, `where` and `layout` (see `History`), and the
+            `environment`: the library versions and BLAS kernels of this process. Its columns:
 
             - `round`: the index of the round.
             - `objective`: at the evaluated point, or at the final solution in the last row.
@@ -278,6 +280,7 @@ class History:
         if np.isfinite(held_out).any():
             frame.insert(2, "held_out", held_out)
         frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
+        frame.attrs["environment"] = describe_environment()
         if self.layout:
             frame.attrs["layout"] = self.layout
         return frame

@@ -153,6 +153,9 @@ class Estimator(Storable):
         One row per round.
     faults_ : DataFrame
         One row per fault event, such as a lost worker.
+    environment_ : dict
+        The library versions, platform and BLAS kernels of the process that ran the fit. Unlike
+        `history_`, it is kept in a saved model.
 
     Examples
     --------
@@ -315,7 +318,7 @@ class Estimator(Storable):
             return
         self._set_columns(rows, len(source.feature_names))
         self.history_, self.faults_ = history.frame(), history.faults_frame()
-        self._history = history
+        self._history, self.environment_ = history, dict(self.history_.attrs["environment"])
 
     def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
         """Report the progress of a method call. User callbacks are included only for fits."""

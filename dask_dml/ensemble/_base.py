@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from os import PathLike
-from typing import Any, ClassVar, Self, cast
+from typing import Any, ClassVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,6 @@ from sklearn.metrics import accuracy_score, r2_score
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_monotonic_cst, check_is_fitted
 
-from dask_dml._base.persistence import Saved
 from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._data.columns.category_codes import (
     FrameCategories,
@@ -38,6 +37,7 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
+from dask_dml._utils.serialization import get_fields
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses, rollback_on_error
@@ -178,32 +178,28 @@ class TreeEstimator(RunParameters, Estimator):
         names, category_names = self._column_names(), self._categories.names
         write_onnx(path, self._ensemble, self._link, classes, names, category_names)
 
-    def _saved(self) -> Saved:
-        saved, ensemble = super()._saved(), self._ensemble
-        arrays = {"baseline": ensemble.baseline}
-        for field in fields(Binner):
-            arrays[f"bins/{field.name}"] = getattr(ensemble.binner, field.name)
-        for field in fields(Trees):
-            values = getattr(ensemble.trees, field.name)
+    def _state(self) -> dict[str, Any]:
+        state = super()._state()
+        trees = {name: getattr(self._ensemble.trees, name) for name in vars(Trees.none())}
+        for name, values in trees.items():
             if values.dtype == np.int64:  # Most values are small, so a narrower dtype saves space.
-                values = values.astype(np.min_scalar_type(int(values.max(initial=0))))
-            arrays[f"trees/{field.name}"] = values
-        if self.is_categorical_ is not None:
-            arrays["is_categorical"] = self.is_categorical_
-        category_names = {str(column): [*names] for column, names in self._categories.names.items()}
-        return Saved(saved.arrays | arrays, saved.attributes | {"levels": category_names})
+                trees[name] = values.astype(np.min_scalar_type(int(values.max(initial=0))))
+        return state | {
+            "baseline": self._ensemble.baseline,
+            "bins": get_fields(self._ensemble.binner),
+            "trees": trees,
+            "is_categorical": self.is_categorical_,
+            "categories": {column: [*names] for column, names in self._categories.names.items()},
+        }
 
-    def _restore(self, saved: Saved) -> Self:
-        arrays, like = dict(saved.arrays), vars(Trees.none())
-        bins = {field.name: arrays.pop(f"bins/{field.name}") for field in fields(Binner)}
-        trees = {name: arrays.pop(f"trees/{name}").astype(v.dtype) for name, v in like.items()}
-        self._ensemble = Ensemble(Binner(**bins), Trees(**trees), arrays.pop("baseline"))
-        self.is_categorical_ = arrays.pop("is_categorical", None)
-        category_names = saved.attributes["levels"]
-        self._categories = FrameCategories(
-            {int(column): names for column, names in category_names.items()}
-        )
-        return super()._restore(saved._replace(arrays=arrays))
+    def _restore(self, state: dict[str, Any]) -> None:
+        super()._restore(state)
+        trees = {
+            name: state["trees"][name].astype(v.dtype) for name, v in vars(Trees.none()).items()
+        }
+        self._ensemble = Ensemble(Binner(**state["bins"]), Trees(**trees), state["baseline"])
+        self.is_categorical_ = state["is_categorical"]
+        self._categories = FrameCategories(state["categories"])
 
     @rollback_on_error
     def _grow(

@@ -94,7 +94,7 @@ class Binner:
     """Maps the values of each feature to bins. Bin 0 is reserved for missing values.
 
     The features are reordered so that those with at most 256 bins come first, and all arrays here
-    follow that order. The field names are also the array names in saved models.
+    follow that order. The field names are also the keys in saved models.
     """
 
     columns: NDArray[np.int64]  # column of X that each feature comes from, shape (p,)

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.data_summary import TargetEncoder
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.solver import Solver, State, check_convergence
+from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import (
@@ -84,6 +85,12 @@ class EnsembleSolver(Solver[EnsembleState]):
             n_iter=n_iter,
             is_between=True,
         )
+
+    def restore(self, stored: Encoded) -> EnsembleState:
+        classes = {cls.__name__: cls for cls in (EnsembleState, Trees, LossSums)}
+        state: EnsembleState = decode(stored, classes.__getitem__)
+        # Without loss sums, the next query makes the new blocks compute their gradients.
+        return replace(state, loss_sums=None)
 
     def steps(self, state: EnsembleState) -> list[Step]:
         return [self.encoder, self.init_step]

@@ -27,7 +27,7 @@ class Trees:
     """A sequence of t trees whose m nodes are concatenated into flat arrays.
 
     Children come after their parent, and a right child directly follows its left sibling. A leaf is
-    marked by being its own child. The field names are also the array names in saved models.
+    marked by being its own child. The field names are also the keys in saved models.
     """
 
     roots: NDArray[np.int64]  # root node and output index of each tree, shape (t, 2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import pickle
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,6 +32,7 @@ from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._distributed.client import worker_folder
 from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._utils.serialization import from_bytes, to_bytes
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
 
@@ -245,12 +245,12 @@ class ResultStore:
             arrays, attributes = load_arrays(self._get_location(fit))
         except (StoreFormatError, CorruptChunkError):
             return None
-        return json.loads(arrays["record"].tobytes()) if attributes == _KIND else None
+        return from_bytes(arrays["record"].tobytes()) if attributes == _KIND else None
 
     def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
         """Store the result of a fit."""
-        text = json.dumps(result, default=np.generic.item).encode()
-        save_arrays(self._get_location(fit), {"record": np.frombuffer(text, np.uint8)}, _KIND, True)
+        record = np.frombuffer(to_bytes(result), np.uint8)
+        save_arrays(self._get_location(fit), {"record": record}, _KIND, True)
 
 
 def _checkpoint_key(value: Any) -> Any:

@@ -429,10 +429,6 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         """Return the output for zero rows of type ``dtype``; scikit-learn rejects empty input."""
         return np.empty((0, len(self.get_feature_names_out())), dtype)
 
-    def _state(self) -> dict[str, Any]:
-        """Return the parameters and fitted attributes to save."""
-        return dict(vars(self))
-
 
 class NumberTransformer(LazyTransformer):
     """Base class for transformers that accept only numeric columns."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, Self
 
@@ -19,7 +19,7 @@ from sklearn.utils.validation import (
     column_or_1d,
 )
 
-from dask_dml._base.persistence import WHOLE, Saved, as_json
+from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.columns.encoders import (
     FEW_ROWS,
@@ -34,7 +34,6 @@ from dask_dml._data.columns.interactions import choose_pairs
 from dask_dml._data.columns.parse_text import ISO
 from dask_dml._data.columns.schema import (
     BatchCheck,
-    ColumnSchema,
     encode_table,
     learn_schema,
     reconcile,
@@ -57,7 +56,7 @@ from dask_dml.errors import DataError
 
 
 @with_parameters
-class TableVectorizer(RowTransformer, BaseEstimator):
+class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     """Turn raw tables into features for linear models, or for trees.
 
     `fit` inspects each column once and chooses an encoding; `describe` reports each choice and why:
@@ -384,33 +383,19 @@ class TableVectorizer(RowTransformer, BaseEstimator):
                 "them, since trees find both themselves"
             )
 
-    def _saved(self) -> Saved:
-        check_is_fitted(self)
-        names = getattr(self, "feature_names_in_", None)
-        attributes = {
-            "kind": WHOLE,
-            "estimator": type(self).__name__,
-            "parameters": {k: as_json(k, v) for k, v in self.get_params(deep=False).items()},
-            "feature_names": None if names is None else names.tolist(),
-            "columns": [each.as_json() for each in self._choices],
-            "pairs": [asdict(each) for each in self._encoder.pairs],
-            "schema": {name: asdict(each) for name, each in self._schema.items()},
-            "decimals": self._decimals,
-        }
-        return Saved({}, attributes)
+    def _state(self) -> dict[str, Any]:
+        state = super()._state()
+        if "_encoder" in state:
+            # The choices contain the encoders. `unread` is omitted because it quotes training data.
+            state["_choices"] = [replace(each, unread="") for each in self._choices]
+            state["_pairs"] = state.pop("_encoder").pairs
+        return state
 
-    def _restore(self, saved: Saved) -> Self:
-        """Set the fitted attributes from what `_saved` returned."""
-        attributes = saved.attributes
-        pairs = [Pair.from_json(each) for each in attributes.get("pairs", ())]
-        self._set_choices([EncoderChoice.from_json(each) for each in attributes["columns"]], pairs)
-        schema, self._decimals = attributes.get("schema", {}), dict(attributes.get("decimals", {}))
-        self._schema = {
-            name: ColumnSchema(**schema.get(name, {})) for name in self._encoder.columns
-        }
-        if attributes["feature_names"] is not None:
-            self.feature_names_in_ = np.asarray(attributes["feature_names"], dtype=object)
-        return self
+    def _restore(self, state: dict[str, Any]) -> None:
+        pairs = state.pop("_pairs", None)
+        super()._restore(state)
+        if pairs is not None:
+            self._set_choices(self._choices, pairs)
 
 
 def _has_names(X: Any) -> bool:

@@ -15,6 +15,7 @@ import dask_dml as dml
 from dask_dml import linear_model
 from dask_dml._base.persistence import Storable
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._engine.blas import blas_name
 from dask_dml.errors import (
     CorruptChunkError,
     IncompatibleError,
@@ -112,6 +113,19 @@ def test_a_loaded_model_can_be_saved_and_fitted_again(tmp_path):
     assert again.coef_.tobytes() == loaded.coef_.tobytes()
     again.set_params(runtime=LOCAL, warm_start=True).fit(X, np.array(["a", "b", "c"])[CODES])
     assert len(again.history_) <= 2
+
+
+def test_a_loaded_model_keeps_the_environment_of_its_fit(tmp_path):
+    model = MODELS["ridge"]()
+    here = model.history_.attrs["environment"]
+    assert model.environment_ == here
+    assert (here["numpy"], here["blas"]) == (np.__version__, blas_name())
+    model.environment_ = elsewhere = here | {"blas": "openblas Sandybridge"}
+    model.save(tmp_path / "a.zarr")
+    dml.load_model(tmp_path / "a.zarr").save(tmp_path / "b.zarr")
+    loaded = dml.load_model(tmp_path / "b.zarr")
+    assert loaded.environment_ == elsewhere
+    assert loaded.set_params(runtime=LOCAL).fit(X, CODES).environment_ == here
 
 
 def test_other_languages_read_a_model_with_zarr_and_json(tmp_path):
@@ -223,6 +237,10 @@ def test_an_unknown_estimator_is_refused_and_nothing_of_that_name_is_made(tmp_pa
     save_arrays(tmp_path / "x.zarr", arrays, {**attributes, "estimator": "Popen"})
     with pytest.raises(StoreFormatError, match="estimator 'Popen'"):
         dml.load_model(tmp_path / "x.zarr")
+    nested = {"alpha": {"object": ["Popen", {"args": "true"}]}}
+    save_arrays(tmp_path / "y.zarr", arrays, {**attributes, "parameters": nested})
+    with pytest.raises(StoreFormatError, match="estimator 'Popen'"):
+        dml.load_model(tmp_path / "y.zarr")
 
 
 def test_arrays_of_a_model_that_were_swapped_are_an_error(tmp_path):

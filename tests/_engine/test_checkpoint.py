@@ -414,7 +414,7 @@ DAMAGES = (
 
 def damage(path, how):
     if how == "flipped byte":
-        (chunk,) = (p for p in (path / "numbers" / "c").rglob("*") if p.is_file())
+        (chunk,) = (p for p in (path / "record" / "c").rglob("*") if p.is_file())
         content = bytearray(chunk.read_bytes())
         content[len(content) // 2] ^= 1
         chunk.write_bytes(content)
@@ -423,7 +423,7 @@ def damage(path, how):
     elif how == "no manifest":
         (path / "zarr.json").unlink()
     elif how == "empty metadata":
-        (path / "numbers" / "zarr.json").write_bytes(b"")
+        (path / "record" / "zarr.json").write_bytes(b"")
     elif how == "cut manifest":
         (path / "zarr.json").write_bytes((path / "zarr.json").read_bytes()[:300])
     else:
@@ -495,7 +495,7 @@ def test_there_is_no_pickle_in_a_checkpoint(tmp_path):
     for path in files:
         content = path.read_bytes()
         assert b"\x80\x04\x95" not in content, path
-        with pytest.raises(ValueError, match=r"opcode|exhausted|pickle"):
+        with pytest.raises(ValueError, match=r"opcode|exhausted|pickle|stack"):
             pickletools.dis(content, out=io.StringIO())
 
 

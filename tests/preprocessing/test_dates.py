@@ -8,7 +8,6 @@ from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
-from dask_dml._data.columns.encoders import encoder_from_json
 from dask_dml.preprocessing import TableVectorizer
 
 
@@ -82,11 +81,3 @@ def test_the_period_of_text_covers_rows_that_are_not_sampled(monkeypatch):
     table = daily("2021-01-01", "2021-07-01", n_rows=5)
     text = dd.from_pandas(table.assign(day=table["day"].dt.strftime("%d.%m.%Y")), npartitions=3)
     assert "2021-01-01 to 2021-07-01" in TableVectorizer().fit(text).describe()["reason"]["day"]
-
-
-def test_an_encoder_saved_without_its_period_counts_days_as_it_did():
-    fields = {"column": "day", "zone": None, "first": "1970-01-01", "center": 5.0, "scale": 2.0}
-    encoder = encoder_from_json({"kind": "time", "parts": {"month": [1, 2]}, **fields})
-    numbers, codes = np.zeros((1, 1)), np.full((1, 1), -1, np.int32)
-    encoder.encode(["1971-02-01"], numbers, codes)
-    assert (numbers.item(), codes.item()) == ((396 - 5.0) / 2.0, 1)

@@ -8,8 +8,9 @@ import numpy as np
 
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import summarize_block
-from dask_dml._engine.solver import StoredState
+from dask_dml._engine.solver import _record_types
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
+from dask_dml._utils.serialization import Encoded, decode, encode, from_bytes, to_bytes
 from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
@@ -80,9 +81,8 @@ class Case:
         state = first = solver.start(self.problem.start() if start is None else start)
         while not state.reason:
             if is_stored:
-                arrays, texts = StoredState.of(state)
-                copies = {name: np.array(array) for name, array in arrays.items()}
-                state = StoredState(copies, texts).build(first)
+                stored = Encoded(*from_bytes(to_bytes([*encode(state)])))
+                state = decode(stored, _record_types(first).__getitem__)
             state = solver.tell(state, self.evaluate(solver.ask(state)))
             assert len(self.asked) < 3_000
         return state

@@ -13,16 +13,14 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, TypeAlias
 
-import msgpack
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._utils.serialization import pack, unpack
 from dask_dml.errors import MessageError
 
 # Connection timeout. It can be short because the OS accepts connections even for a busy process.
 CONNECT_S = 3.0
-LENGTH = struct.Struct("<Q")  # the length prefix of a message, in bytes
-_ALIGNED_BYTES = 16  # arrays start at offsets that are multiples of this
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -70,40 +68,23 @@ def encode(message: Message) -> bytes:
 
 def encode_in_pieces(message: Message) -> list[Any]:
     """Serialise a message as a list of buffers, which avoids copying its arrays."""
-    array_specs, pieces = {}, []
-    for name, given in message.arrays.items():
-        array = np.asarray(given)
+    arrays = {name: np.asarray(given) for name, given in message.arrays.items()}
+    for name, array in arrays.items():
         if array.dtype.kind not in "biuf":
             raise MessageError(
                 f"array {name!r} of message {message.kind!r} has {array.dtype}, expected numbers"
             )
-        array_specs[name] = array.shape, array.dtype.str
-        pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _padding(array.nbytes)]
-    head: bytes = msgpack.packb((message.kind, dict(message.values), array_specs))
-    return [LENGTH.pack(len(head)), head, _padding(LENGTH.size + len(head)), *pieces]
+    # Messages are flat and frequent, so their values skip the codec's recursive walk.
+    return pack((message.kind, dict(message.values)), arrays)
 
 
 def decode(frame: bytes | bytearray | memoryview) -> Message:
     """Deserialise a message. If ``frame`` is writable, the arrays are views into it."""
     try:
-        (size,) = LENGTH.unpack_from(frame)
-        end = LENGTH.size + size
-        packed = memoryview(frame)[LENGTH.size : end]
-        kind, values, array_specs = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
-        arrays = {}
-        for name, (shape, dtype) in array_specs.items():
-            end += len(_padding(end))
-            array: NDArray[Any] = np.ndarray(shape, dtype, frame, end)
-            end += array.nbytes
-            arrays[name] = array if array.flags.writeable else array.copy()
-    except (TypeError, ValueError, struct.error) as error:
+        (kind, values), arrays = unpack(frame)
+    except (TypeError, ValueError) as error:
         raise MessageError(f"a message of {len(frame):,} bytes is damaged: {error}") from error
     return Message(kind, values, arrays)
-
-
-def _padding(n_bytes: int) -> bytes:
-    """Return the padding needed after ``n_bytes`` bytes to align the next array."""
-    return bytes(-n_bytes % _ALIGNED_BYTES)
 
 
 # The sender's ID and sequence number. They follow the digest in the header of a signed message.

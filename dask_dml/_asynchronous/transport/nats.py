@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from dask_dml._asynchronous.transport.message import (
     CONNECT_S,
-    LENGTH,
     MAC_HEADER_BYTES,
     Handler,
     Message,
@@ -24,6 +23,7 @@ from dask_dml._asynchronous.transport.message import (
 )
 from dask_dml._compat.distributed import LoopRunner
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.serialization import LENGTH
 from dask_dml.errors import TransportError
 
 if TYPE_CHECKING:

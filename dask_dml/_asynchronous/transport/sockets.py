@@ -16,7 +16,6 @@ from typing import Any
 
 from dask_dml._asynchronous.transport.message import (
     CONNECT_S,
-    LENGTH,
     MAC_HEADER_BYTES,
     Handler,
     Message,
@@ -26,6 +25,7 @@ from dask_dml._asynchronous.transport.message import (
     encode,
     encode_in_pieces,
 )
+from dask_dml._utils.serialization import LENGTH
 from dask_dml.errors import MessageError, TransportError
 
 logger = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """Encoders, each of which turns one column of a table into numeric features, codes, or both.
 
-An encoder is a JSON-serializable dataclass. Its ``numbers`` are the names of its numeric features.
+An encoder is a dataclass of plain values. Its ``numbers`` are the names of its numeric features.
 Its ``groups`` hold, for each column of category codes, the names of the one-hot features that the
 codes represent. ``expected`` describes valid input for use in messages, as in "numbers like 4.50".
 
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -379,21 +379,6 @@ Encoder: TypeAlias = NumberEncoder | CategoryEncoder | TimeEncoder | WordEncoder
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
 
 
-def encoder_from_json(saved: Mapping[str, Any]) -> Encoder:
-    """Rebuild an encoder from the JSON form of its ``kind`` and its fields."""
-    fields = dict(saved)
-    kinds: dict[str, Any] = {cls.kind: cls for cls in get_args(Encoder)}
-    cls = kinds[fields.pop("kind")]
-    if cls is NumberEncoder:
-        fields["form"] = NumberFormat(**fields["form"])
-        fields["logarithm"] = fields["logarithm"] and Logarithm(**fields["logarithm"])
-    for name, part in (("training", TrainingPeriod), ("interval", Interval)):
-        if fields.get(name):
-            fields[name] = part(**fields[name])
-    encoder: Encoder = cls(**fields)
-    return encoder
-
-
 @dataclass(frozen=True, eq=False)
 class NamedBlock(CategoricalBlock):
     """An encoded block with feature names, which NumPy and scikit-learn treat as an array."""
@@ -469,11 +454,6 @@ class Pair:
         """Return the interaction's code for each row, given the codes of all columns."""
         # `NO_CATEGORY` is -1, so it selects the last row or column of the lookup table.
         return self._codes[codes[:, self.first.column], codes[:, self.second.column]]
-
-    @classmethod
-    def from_json(cls, saved: Mapping[str, Any]) -> Pair:
-        """Rebuild a pair from the JSON form of its fields."""
-        return cls(CoarseColumn(**saved["first"]), CoarseColumn(**saved["second"]), saved["cells"])
 
 
 @dataclass(frozen=True)

@@ -65,12 +65,11 @@ class ColumnSchema:
     ``missing`` is the fraction of rows without a value, and ``rare`` the fraction whose category
     has no feature of its own. ``has_unread`` is set if some values could not be parsed, and
     ``is_guess`` if the decimal separator was guessed. ``has_offset`` and ``is_duration`` are None
-    if they should not be checked. The defaults accept every batch; they apply to models that were
-    saved without a schema.
+    if they should not be checked.
     """
 
-    missing: float = 1.0
-    rare: float = 1.0
+    missing: float
+    rare: float
     has_unread: bool = False
     is_guess: bool = False
     has_offset: bool | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -69,17 +69,6 @@ class EncoderChoice:
     encoder: Encoder | None
     reason: str
     unread: str = ""
-
-    def as_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
-        encoder = self.encoder and {"kind": self.encoder.kind} | asdict(self.encoder)
-        return {"column": self.column, "encoder": encoder, "reason": self.reason}
-
-    @classmethod
-    def from_json(cls, saved: Mapping[str, Any]) -> EncoderChoice:
-        """Convert back from `as_json`."""
-        encoder = None if saved["encoder"] is None else encoders.encoder_from_json(saved["encoder"])
-        return cls(saved["column"], encoder, saved["reason"])
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:

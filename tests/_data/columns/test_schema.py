@@ -12,7 +12,6 @@ import pytest
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
-from dask_dml._base.persistence import Saved, saved_form
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError
 from dask_dml.inspection._test_pass import run_test_pass
@@ -190,17 +189,11 @@ def test_unreadable_values_are_an_error_unless_training_had_some(plans):
         TableVectorizer(on_mismatch="raise").fit(batch).transform(batch)
 
 
-def test_the_schema_is_saved_and_models_without_one_still_load(tmp_path, plans):
+def test_the_schema_is_saved(tmp_path, plans):
     fitted = TableVectorizer(on_mismatch="raise").fit(plans)
     dml.save(fitted, tmp_path / "new")
     with pytest.raises(DataError, match="'age': empty"):
         dml.load_model(tmp_path / "new").transform(plans.assign(age=None))
-    arrays, attributes = saved_form(fitted)
-    del attributes["schema"], attributes["decimals"], attributes["parameters"]["on_mismatch"]
-    dml.save(Saved(arrays, attributes), tmp_path / "old")
-    np.testing.assert_array_equal(
-        features(dml.load_model(tmp_path / "old"), plans), features(fitted, plans)
-    )
 
 
 def test_other_transformers_read_files_by_their_training_schema_too(tmp_path, trips, tonight):

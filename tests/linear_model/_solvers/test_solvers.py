@@ -11,8 +11,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from support.solving import Case, draw_target
 
-from dask_dml._engine.solver import CONVERGED, MAX_ITER, STALLED, StoredState
+from dask_dml._engine.solver import CONVERGED, MAX_ITER, STALLED
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._utils.serialization import encode
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.auto import SolverChain
@@ -230,9 +231,9 @@ def test_the_objective_falls_and_earlier_states_stay_as_they_are(name):
     state = solver.start(case.problem.start())
     accepted = []
     while not state.reason:
-        before = {key: array.copy() for key, array in StoredState.of(state).arrays.items()}
+        before = {key: array.copy() for key, array in encode(state).arrays.items()}
         following = solver.tell(state, case.evaluate(solver.ask(state)))
-        for key, array in StoredState.of(state).arrays.items():
+        for key, array in encode(state).arrays.items():
             np.testing.assert_array_equal(array, before[key])
         state = following
         if np.isfinite(state.value):

@@ -1,0 +1,233 @@
+"""The one codec for state: nested values and records, as JSON plus named arrays.
+
+Saved models, checkpoints and the parameter server's snapshots all use it. Values come back with the
+same types and bits, except that a NaN written in the JSON loses its sign and payload. Nothing is
+pickled, and encoded data cannot name code to import: `decode` only creates the classes that its
+caller allows.
+
+None, booleans, finite numbers, strings, lists and dicts with string keys are written as they are.
+Any other value becomes a JSON object with a single key, its *tag*, such as ``{"float": "inf"}``,
+``{"tuple": [1, 2]}``, ``{"array": "coef"}`` or ``{"object": ["Interval", {"start": ...}]}``.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import struct
+from collections.abc import Callable, Mapping
+from dataclasses import fields, is_dataclass
+from typing import Any, NamedTuple
+
+import msgpack
+import numpy as np
+from numpy.typing import NDArray
+
+LENGTH = struct.Struct("<Q")  # a length prefix, in bytes
+_ALIGNED_BYTES = 16  # packed arrays start at offsets that are multiples of this
+_NUMERIC_KINDS = "biufc"
+# Array names become file names, so any key that does not match is replaced by its position.
+_SAFE_KEY = re.compile(r"[a-z_][a-z0-9_]{0,39}")
+_SCALARS = {np.dtype(code).name: np.dtype(code).type for code in "?bhiqBHIQefd"}
+
+
+class Encoded(NamedTuple):
+    """A value as JSON data, and the arrays that the data refers to by name."""
+
+    data: Any
+    arrays: Mapping[str, NDArray[Any]]
+
+    def split_record(self) -> dict[str, Encoded]:
+        """Return the fields of an encoded record, so that each can be decoded separately."""
+        _, state = self.data["object"]
+        return {name: Encoded(data, self.arrays) for name, data in state.items()}
+
+
+def get_fields(value: Any) -> dict[str, Any] | None:
+    """Return the constructor arguments of a dataclass or named tuple, or None for other values."""
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in fields(value) if field.init}
+    return value._asdict() if isinstance(value, tuple) and hasattr(value, "_asdict") else None
+
+
+def encode(
+    value: Any,
+    get_state: Callable[[Any], Mapping[str, Any] | None] = get_fields,
+    inline_below: float = 0,
+) -> Encoded:
+    """Encode a value. Its numeric arrays are named by their path, such as "trees.values".
+
+    ``get_state`` returns the keyword arguments from which `decode` can rebuild an object, or None
+    if it cannot be stored, which raises a TypeError. Arrays below the top level that have fewer
+    than ``inline_below`` elements are written in the JSON.
+
+    Examples
+    --------
+    >>> encoded = encode({"coef": np.zeros(2), "bounds": (0, np.inf)})
+    >>> encoded.data
+    {'coef': {'array': 'coef'}, 'bounds': {'tuple': [0, {'float': 'inf'}]}}
+    >>> decode(encoded)
+    {'coef': array([0., 0.]), 'bounds': (0, inf)}
+    """
+    arrays: dict[str, NDArray[Any]] = {}
+
+    def write(value: Any, path: tuple[Any, ...]) -> Any:
+        if isinstance(value, np.generic) and value.dtype.name in _SCALARS:
+            return {value.dtype.name: write(value.item(), path)}
+        if isinstance(value, float) and not math.isfinite(value):
+            return {"float": str(value)}
+        if value is None or isinstance(value, str | int | float):
+            return value
+        if isinstance(value, list):
+            return [write(item, (*path, i)) for i, item in enumerate(value)]
+        if isinstance(value, np.ndarray):
+            is_small = len(path) > 1 and value.size < inline_below
+            if is_small or value.dtype.kind not in _NUMERIC_KINDS:
+                return {"inline": write(_flatten(value), path)}
+            name = ".".join(map(str, path))
+            arrays[name] = value
+            return {"array": name}
+        if isinstance(value, Mapping):
+            is_ambiguous = len(value) == 1 and next(iter(value)) in _TAGS
+            if is_ambiguous or not all(isinstance(key, str) for key in value):
+                return {"items": write([[*item] for item in value.items()], path)}
+            return write_entries(value, path)
+        if (tagged := _tag_builtin(value)) is not None:
+            return {tagged[0]: write(tagged[1], path)}
+        if (state := get_state(value)) is not None:
+            return {"object": [type(value).__name__, write_entries(state, path)]}
+        raise TypeError(
+            f"{'.'.join(map(str, path))}={value!r} cannot be stored without pickle: use numbers, "
+            "strings, arrays, or containers of these"
+        )
+
+    def write_entries(entries: Mapping[str, Any], path: tuple[Any, ...]) -> dict[str, Any]:
+        return {
+            key: write(item, (*path, key if _SAFE_KEY.fullmatch(key) else i))
+            for i, (key, item) in enumerate(entries.items())
+        }
+
+    return Encoded(write(value, ()), arrays)
+
+
+def _allow_nothing(name: str) -> Any:
+    raise LookupError(f"found an object of class {name!r}, expected plain data")
+
+
+def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -> Any:
+    """Rebuild the value that was passed to `encode`.
+
+    ``get_class`` is the allow-list. It returns the class, or another function of an object's state,
+    for a class name, and raises a LookupError for any name that is not allowed. Malformed data
+    raises one of `MALFORMED_CONTENT_ERRORS`.
+    """
+
+    def read(data: Any) -> Any:
+        if isinstance(data, list | tuple):  # messages deliver lists as tuples
+            return [read(item) for item in data]
+        if not isinstance(data, dict):
+            return data
+        if len(data) != 1 or next(iter(data)) not in _TAGS:
+            return {key: read(item) for key, item in data.items()}
+        ((tag, content),) = data.items()
+        if tag == "array":
+            return encoded.arrays[content]
+        if tag == "object":
+            name, state = content
+            return get_class(name)(**{key: read(item) for key, item in state.items()})
+        return _READERS[tag](read(content))
+
+    return read(encoded.data)
+
+
+def _tag_builtin(value: Any) -> tuple[str, Any] | None:
+    """Return the tag and content of a Python or NumPy value that JSON lacks, or else None."""
+    if type(value) is tuple:
+        return "tuple", [*value]
+    if isinstance(value, set | frozenset):
+        return "set" if isinstance(value, set) else "frozenset", sorted(value, key=repr)
+    if isinstance(value, slice):
+        return "slice", [value.start, value.stop, value.step]
+    if isinstance(value, bytes):
+        return "bytes", value.hex()
+    if isinstance(value, np.dtype):
+        return "dtype", value.str
+    if isinstance(value, type) and issubclass(value, np.generic):
+        return "type", np.dtype(value).str
+    return None
+
+
+def _flatten(array: NDArray[Any]) -> list[Any]:
+    kind = array.dtype.kind
+    values = array.astype(np.int64) if kind in "mM" else array
+    return ["T" if kind == "T" else array.dtype.str, [*array.shape], values.ravel().tolist()]
+
+
+def _unflatten(dtype: str, shape: list[int], values: list[Any]) -> NDArray[Any]:
+    # `np.array` would merge the elements of an object array if they are arrays of equal length.
+    flat = np.fromiter(values, object) if np.dtype(dtype).kind == "O" else np.array(values, dtype)
+    return flat.reshape(shape)
+
+
+_READERS: dict[str, Callable[[Any], Any]] = {
+    **_SCALARS,
+    "bytes": bytes.fromhex,
+    "dtype": np.dtype,
+    "float": float,
+    "frozenset": frozenset,
+    "inline": lambda parts: _unflatten(*parts),
+    "items": dict,
+    "set": set,
+    "slice": lambda parts: slice(*parts),
+    "tuple": tuple,
+    "type": lambda code: np.dtype(code).type,
+}
+_TAGS = {*_READERS, "array", "object"}
+
+
+# -- bytes --------------------------------------------------------------------------------------
+
+
+def to_bytes(value: Any) -> bytes:
+    """Encode a value that contains no records as a single string of bytes."""
+    data, arrays = encode(value, lambda _: None)
+    # The header is JSON text because MessagePack has no integers beyond 64 bits.
+    return b"".join(pack(json.dumps(data), arrays))
+
+
+def from_bytes(content: bytes) -> Any:
+    """Rebuild the value that was passed to `to_bytes`."""
+    text, arrays = unpack(content)
+    return decode(Encoded(json.loads(text), arrays))
+
+
+def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
+    """Lay out a MessagePack header and numeric arrays as buffers, without copying the arrays."""
+    specs, pieces = {}, []
+    for name, array in arrays.items():
+        specs[name] = array.shape, array.dtype.str
+        pieces += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _padding(array.nbytes)]
+    head: bytes = msgpack.packb((header, specs))
+    return [LENGTH.pack(len(head)), head, _padding(LENGTH.size + len(head)), *pieces]
+
+
+def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArray[Any]]]:
+    """Read the joined buffers of `pack`. If ``frame`` is writable, the arrays are views into it."""
+    end = LENGTH.size + int.from_bytes(frame[: LENGTH.size], "little")
+    head = memoryview(frame)[LENGTH.size : end]
+    header, specs = msgpack.unpackb(head, use_list=False, strict_map_key=False)
+    arrays = {}
+    for name, (shape, code) in specs.items():
+        if (dtype := np.dtype(code)).kind not in _NUMERIC_KINDS:  # objects would be raw pointers
+            raise ValueError(f"array {name!r} has {dtype}, expected numbers")
+        end += len(_padding(end))
+        array: NDArray[Any] = np.ndarray(shape, dtype, frame, end)
+        end += array.nbytes
+        arrays[name] = array if array.flags.writeable else array.copy()
+    return header, arrays
+
+
+def _padding(n_bytes: int) -> bytes:
+    """Return the padding needed after ``n_bytes`` bytes to align the next array."""
+    return bytes(-n_bytes % _ALIGNED_BYTES)
