@@ -156,18 +156,30 @@ def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
 @click.option("--groups", metavar="COLUMN", help="Column of group labels; groups are never split.")
 @click.option("--time", metavar="COLUMN", help="Time column; the latest rows become the test set.")
 @click.option("--seed", type=int, default=0, help="Random seed, for a reproducible split.")
+@columns_option("--as-text", "Column of ids or codes, such as 1.10, that must not become numbers.")
 @cluster_options
 @overwrite_option
 @json_option
 def split_command(
-    sources: tuple[str, ...], train: str, test: str, overwrite: bool, seed: int, **rules: Any
+    sources: tuple[str, ...],
+    train: str,
+    test: str,
+    as_text: tuple[str, ...],
+    overwrite: bool,
+    seed: int,
+    **rules: Any,
 ) -> None:
     """Split files or a dataset into a training set and a test set.
 
-    Files become folders of Parquet files, and a dataset becomes two datasets.
+    Files become folders of Parquet files, and a dataset becomes two datasets. The types of CSV
+    columns are inferred, so name ids that look like decimal numbers with --as-text.
     """
     use_cluster()
-    source = list(sources) if are_table_files(list(sources)) else sources[0]
+    source: Any = sources[0]
+    if are_table_files(list(sources)):
+        source = read_frame(list(sources), dtype=dict.fromkeys(as_text, str) or None)
+    elif as_text:
+        raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
     parts = train_test_split(source, random_state=seed, **rules)
     counts = {}
     for name, location, rows in zip(("train", "test"), (train, test), parts, strict=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -103,7 +102,7 @@ def write_report(
         "model": name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
         "chosen": {name: str(v) for name, v in getattr(model, "best_params_", {}).items()},
-        "features": _select_top_features(last),
+        "features": _select_top_features(steps),
         "version": __version__,
     }
     if X is not None:
@@ -120,15 +119,32 @@ def write_report(
         temporary.write_text(fill_page((), data, report["title"], template), encoding="utf-8")
 
 
-def _select_top_features(model: Any) -> dict[str, Any] | None:
+def _get_feature_names(steps: FittedSteps) -> Any:
+    """Return the names of the features that the last step receives, or None if they are unknown."""
+    if hasattr(steps.last, "feature_names_in_"):
+        return steps.last.feature_names_in_
+    # A scikit-learn estimator records no names if it is given an array or a sparse matrix.
+    names = None
+    for step in steps.first:
+        try:
+            names = step.get_feature_names_out(names)
+        except (AttributeError, ValueError):  # the step cannot name its output
+            names = None
+    return names
+
+
+def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
     """Return the largest coefficients or importances, with the names of their features."""
+    model = steps.last
     attribute = next((name for name in _ATTRIBUTES if hasattr(model, name)), None)
     if attribute is None:
         return None
     title, kind = _ATTRIBUTES[attribute]
     weights = getattr(model, attribute)
     weights = np.atleast_2d(weights.toarray() if hasattr(weights, "toarray") else weights)
-    names: Sequence[Any] = getattr(model, "feature_names_in_", default_names(weights.shape[1]))
+    names = _get_feature_names(steps)
+    if names is None or len(names) != weights.shape[1]:
+        names = default_names(weights.shape[1])
     labels = getattr(model, "classes_", np.arange(len(weights)))
     order = np.argsort(-np.abs(weights), axis=None)[:_MAX_FEATURES]
     indices = zip(*np.unravel_index(order, weights.shape), strict=True)

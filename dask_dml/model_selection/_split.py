@@ -29,7 +29,7 @@ from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
-from dask_dml._data.indexing import take_partitions
+from dask_dml._data.indexing import DatasetView, take_partitions
 from dask_dml._data.inputs import open_rows
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
@@ -97,7 +97,7 @@ def train_test_split(
         If the inputs have different numbers of rows, if a named column does not exist, or if the
         values in `time` cannot be ordered unambiguously.
     IncompatibleError
-        If mutually exclusive arguments are given.
+        If mutually exclusive arguments are given, or if the data belongs to several parties.
 
     Examples
     --------
@@ -153,7 +153,16 @@ def train_test_split(
 
 def _open(data: Any) -> Any:
     """Open one input. A dask DataFrame is returned unchanged, even if a transformer produced it."""
-    return data if is_dask_frame(data) else open_rows(data, argument="arrays", reads_files=True).X
+    if is_dask_frame(data):
+        return data
+    opened = open_rows(data, argument="arrays", reads_files=True).X
+    if isinstance(opened, DatasetView) and hasattr(opened, "owners"):
+        raise IncompatibleError(
+            f"train_test_split cannot split {opened.url}, whose rows must stay with their parties: "
+            "let the parties write separate stores for training and testing, and open each set "
+            "with open_dataset"
+        )
+    return opened
 
 
 def _are_partitioned_alike(given: Sequence[Any]) -> bool:

@@ -202,3 +202,20 @@ def test_kept_columns_of_parquet_files_keep_their_types_and_values(freight, tmp_
     row = pd.read_csv(tmp_path / "out.csv", dtype=str).iloc[1]
     expected = ["9007199254740993", "1.10", "2024-04-13", "007", "b"]
     assert row[["big", "price", "day", "code", "kind"]].tolist() == expected
+
+
+def test_split_keeps_ids_that_look_like_numbers_as_text(tmp_path):
+    ids = ["1.1", "1.10", "1.2", "1.20"]
+    pd.DataFrame({"id": ids, "amount": 2.5}).to_csv(tmp_path / "all.csv", index=False)
+    places = ["--train", tmp_path / "train", "--test", tmp_path / "test"]
+    call("split", tmp_path / "all.csv", *places, "--as-text", "id")
+    both = pd.concat([pd.read_parquet(place) for place in places[1::2]])
+    assert sorted(both["id"]) == ids
+    assert both["amount"].tolist() == [2.5] * 4
+
+
+def test_split_does_not_write_into_an_existing_url(tmp_path):
+    pd.DataFrame({"amount": range(8)}).to_csv(tmp_path / "all.csv", index=False)
+    places = ["--train", (tmp_path / "train").as_uri(), "--test", (tmp_path / "test").as_uri()]
+    call("split", tmp_path / "all.csv", *places)
+    assert "exists" in call("split", tmp_path / "all.csv", *places, status=1).stderr

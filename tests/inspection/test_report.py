@@ -299,3 +299,10 @@ def test_effects_show_a_rare_category_that_matters_most(report):
     (effect,) = report(model, X, y)["results"]["drivers"]["effects"]
     assert effect["at"][1] == "Central"
     assert len(effect["at"]) + effect["more"] == 31
+
+
+def test_coefficients_of_a_scikit_learn_step_are_named_after_the_features(table, report):
+    X = table[["km", "country"]]
+    model = make_pipeline(TableVectorizer(), SklearnLogistic()).fit(X, table["late"])
+    shown = dict(report(model)["features"]["values"])
+    assert shown == dict(zip(model[0].get_feature_names_out(), model[1].coef_[0], strict=True))

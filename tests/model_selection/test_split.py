@@ -252,3 +252,11 @@ def test_a_column_of_the_test_rows_is_attached_to_the_whole_frame(orders):
     known = frame.assign(tested=test["number"]).compute().dropna()
     assert len(known) == len(test)
     assert (known["tested"] == known["number"]).all()
+
+
+def test_the_data_of_parties_is_refused_with_advice(tmp_path):
+    bank, shop, ids = tmp_path / "bank.zarr", tmp_path / "shop.zarr", np.arange(8)
+    dml.write_dataset(bank, np.ones((8, 2)), ids % 2, ids=ids)
+    dml.write_dataset(shop, np.ones((8, 1)), None, ids=ids)
+    with pytest.raises(IncompatibleError, match="separate stores for training and testing"):
+        train_test_split(dml.open_dataset([bank, shop], join="id"))

@@ -262,6 +262,14 @@ class CsvOptions:
             except LookupError as error:
                 raise IngestError(f"encoding: {error}; try 'utf-8' or 'cp1252'") from error
 
+    def require_defaults(self, kind: str) -> None:
+        """Raise an error if the user set an option for a ``kind`` of source other than CSV."""
+        if replace(self, na_values=tuple(self.na_values)) != CsvOptions():
+            raise IngestError(
+                "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
+                f"{kind}: leave them out"
+            )
+
     @property
     def missing(self) -> frozenset[str]:
         """The strings that mark a missing value in any column."""

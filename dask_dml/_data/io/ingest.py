@@ -11,7 +11,7 @@ import logging
 import re
 import reprlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import BytesIO
 from typing import Any, Literal, get_args
 
@@ -187,19 +187,20 @@ def ingest(
         "ids": ids,
         "sample_weight": sample_weight,
     }
+    options = CsvOptions(sep, decimal, thousands, encoding, na_values)
     if are_files:
         file_format, files = list_files(source, format, storage_options)
         if file_format == "svmlight":
+            options.require_defaults(file_format)
             return _ingest_svmlight(files, store, columns, dtype, write_options)
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
-        options = CsvOptions(
-            sep, decimal, thousands, encoding, na_values, categorical_columns, drop
-        )
+        options = replace(options, categorical=categorical_columns, as_text=drop)
         frame = open_tables(file_format, files, options).frame
         label = describe_files(files)
     elif format is not None:
         raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")
     else:
+        options.require_defaults(f"a {type(source).__name__}")
         # A polars LazyFrame cannot be converted, so it is left as is and rejected below.
         frame = source if hasattr(source, "collect") else as_pandas(source)
         label = "the DataFrame"

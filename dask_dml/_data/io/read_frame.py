@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from functools import partial, reduce
 from itertools import pairwise
 from operator import add
-from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import fsspec
@@ -174,11 +173,7 @@ def open_tables(
         raise IngestError(f"{files[0].url} has no named columns: give svmlight files to ingest")
     if kind == "csv":
         return _open_csv(files, options, dtype)
-    if options != CsvOptions():
-        raise IngestError(
-            "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
-            f"{kind}"
-        )
+    options.require_defaults(kind)
     opened = _open_parquet(files)
     return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
 
@@ -428,6 +423,7 @@ def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> 
 
     Raises `StoreExistsError` if the directory exists and ``overwrite`` is False.
     """
-    if Path(folder).exists() and not overwrite:
+    filesystem, path = fsspec.core.url_to_fs(os.fspath(folder))
+    if filesystem.exists(path) and not overwrite:
         raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
     frame.to_parquet(folder, write_index=False, overwrite=overwrite)

@@ -489,3 +489,12 @@ def test_without_pyarrow_the_package_to_install_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(IngestError, match=r"needs pyarrow: pip install pyarrow"):
         ingest(FRAME, MemoryStore(), **USE)
+
+
+def test_csv_options_are_refused_for_other_sources(tmp_path):
+    frame = pd.DataFrame({"km": [-1.0, 900.0], "late": [0, 1]})
+    with pytest.raises(IngestError, match="for CSV files, and source is a DataFrame"):
+        ingest(frame, MemoryStore(), "late", na_values=["-1"])
+    (tmp_path / "rows.txt").write_text("1 1:0.5\n0 1:2.0\n")
+    with pytest.raises(IngestError, match="for CSV files, and source is svmlight"):
+        ingest(tmp_path / "rows.txt", MemoryStore(), format="svmlight", decimal=",")
