@@ -107,7 +107,7 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
 
     Attributes
     ----------
-    feature_names_in_ : ndarray of shape (n_features_in_,)
+    feature_names_in_ : ndarray of shape (`n_features_in_`,)
         Names of the columns seen during `fit`.
     n_features_in_ : int
         Number of columns seen during `fit`.
