@@ -56,6 +56,6 @@ tests:
     script: python tests/installed.py
 
 about:
-  summary: scikit-learn-style models for tables of any size, fitted on the Dask cluster you already have
+  summary: Fault-tolerant, deterministic distributed machine learning on Dask, with scikit-learn's API
   license: BSD-3-Clause
   license_file: LICENSE
