@@ -13,7 +13,6 @@ import sklearn.compose
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import clone
-from sklearn.pipeline import Pipeline
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.validation import validate_data
 
@@ -41,9 +40,10 @@ from dask_dml._data.dask_frames import (
 from dask_dml._data.dtypes import float_type
 from dask_dml._data.io.file_schema import CsvOptions
 from dask_dml._data.io.read_frame import get_csv_options
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._monitoring.stages import track_call
+from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, open_table
 
@@ -102,7 +102,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
-        steps = (step for _, each in self._named_branches() for step in _steps(each))
+        steps = (step for _, each in self._named_branches() for step in flatten_pipeline(each))
         return any(getattr(step, "_needs_counts", False) for step in steps)
 
     def _csv_options(self) -> CsvOptions:
@@ -275,7 +275,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             has_non_numeric_values(X) or has_integers(X) for X in frames
         ):
             return stack_frames(Xs, frames[0].index, self._names_out)
-        Xs = [X.to_csr() if isinstance(X, CategoricalBlock) else X for X in Xs]
+        Xs = [expand_codes(X) for X in Xs]
         return super()._hstack(Xs, n_samples=n_samples)
 
     def _state(self) -> dict[str, Any]:
@@ -303,7 +303,7 @@ class _Branch(NamedTuple):
 
     def summariser(self) -> Any:
         """Return the function that summarises a partition for the first step, if it needs one."""
-        first, *later = _steps(self.transformer) or [None]
+        first, *later = flatten_pipeline(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
             open_table(self._input)  # raises, since this step needs 2D input
         return first._summariser(self.table, later) if hasattr(first, "_summariser") else None
@@ -311,14 +311,14 @@ class _Branch(NamedTuple):
     @property
     def keeps_surrogate(self) -> bool:
         """Whether a summary would be useful to later steps, even if the first step needs none."""
-        first, *_ = _steps(self.transformer) or [None]
+        first, *_ = flatten_pipeline(self.transformer) or [None]
         is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
         is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)
         return is_passed_on and not (is_known or has_non_numeric_values(self.table.source))
 
     def fit_transform(self, summary: Any, y: Any) -> Features:
         """Fit and apply the steps in turn; the first is fitted from ``summary`` if one is given."""
-        steps, table = _steps(self.transformer), self.table
+        steps, table = flatten_pipeline(self.transformer), self.table
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
         elif summary is not None:
@@ -358,7 +358,9 @@ class _Branch(NamedTuple):
 
     def _features(self, result: Any, n_features: int) -> Features:
         if has_partitions(result):
-            is_sparse = getattr(_steps(self.transformer)[-1], "sparse_output", False) is True
+            is_sparse = (
+                getattr(flatten_pipeline(self.transformer)[-1], "sparse_output", False) is True
+            )
             return Features.of_result(result, is_sparse).weighted(self.weight)
         # The transformer does not support lazy data, so it is applied to each partition.
         meta = np.empty((0, n_features))
@@ -422,28 +424,27 @@ def _summarise(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -
     return _Summary((len(part),), summaries, ranks[rows], part.iloc[rows].reset_index(drop=True))
 
 
-def _steps(transformer: Any) -> list[Any]:
-    """Flatten a transformer or a (nested) pipeline into a list of steps."""
-    if isinstance(transformer, Pipeline):
-        return [step for _, each in transformer.steps for step in _steps(each)]
-    return [] if transformer is None or isinstance(transformer, str) else [transformer]
-
-
 def _passes_through(transformer: Any) -> bool:
-    return all(type(step) is FunctionTransformer and not step.func for step in _steps(transformer))
+    return all(
+        type(step) is FunctionTransformer and not step.func
+        for step in flatten_pipeline(transformer)
+    )
 
 
 def _is_nested(transformer: Any) -> bool:
-    return any(isinstance(step, sklearn.compose.ColumnTransformer) for step in _steps(transformer))
+    return any(
+        isinstance(step, sklearn.compose.ColumnTransformer)
+        for step in flatten_pipeline(transformer)
+    )
 
 
 def _needs_target(transformer: Any) -> bool:
-    return any(getattr(step, "_needs_target", False) for step in _steps(transformer))
+    return any(getattr(step, "_needs_target", False) for step in flatten_pipeline(transformer))
 
 
 def _foreign_steps(transformer: Any) -> Iterator[Any]:
     """Yield the steps that come from other libraries and would load all rows into memory."""
-    for step in _steps(transformer):
+    for step in flatten_pipeline(transformer):
         if isinstance(step, ColumnTransformer):
             for _, each in step._named_branches():
                 yield from _foreign_steps(each)

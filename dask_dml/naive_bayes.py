@@ -27,7 +27,7 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import expand_codes
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
 from dask_dml._matrix.statistics import Moments, compute_moments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
@@ -219,7 +219,7 @@ class _NaiveBayes(Estimator):
 def _apply(
     transform: Callable[[Array], Any], model: Any, names: Sequence[str], dtype: Any, X: Any
 ) -> Any:
-    joint = model._joint_log_likelihood(X.to_csr() if isinstance(X, CategoricalBlock) else X)
+    joint = model._joint_log_likelihood(expand_codes(X))
     check_finite(joint, X, names)
     return transform(joint).astype(dtype, copy=False)
 

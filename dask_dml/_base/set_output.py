@@ -22,6 +22,7 @@ from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._data.dtypes import as_pandas
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import as_dense
 
 
 class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ignore[call-arg]
@@ -111,6 +112,6 @@ def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
         return dd.from_dask_array(output, columns=names)
     rows: Any = output
     if not is_frame(output):
-        rows = np.asarray(output.toarray() if hasattr(output, "toarray") else output)
+        rows = np.asarray(as_dense(output))
         rows = pd.DataFrame(rows).infer_objects() if rows.dtype == object else rows
     return adapter.create_container(rows, X, names)

@@ -46,11 +46,12 @@ from dask_dml._distributed.client import current_client
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._monitoring.history import History
 from dask_dml._utils.config import shows_progress_bars
+from dask_dml._utils.pipelines import walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import DataError, StoreExistsError
 from dask_dml.linear_model._base import OWN_SOLVERS
-from dask_dml.metrics._evaluate import compute_metrics, score_rows, walk_steps
+from dask_dml.metrics._evaluate import compute_metrics, score_rows
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
 

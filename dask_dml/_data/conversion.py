@@ -46,6 +46,7 @@ from dask_dml._data.dtypes import (
     plain_values,
 )
 from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
+from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -174,7 +175,7 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
         return
     row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
     values = np.empty((1, 0)) if X is None else X[row : row + 1]
-    values = np.asarray(values.toarray() if hasattr(values, "toarray") else values)
+    values = np.asarray(as_dense(values))
     non_finite = [
         repr(name) for name, value in zip(names, values[0], strict=True) if not np.isfinite(value)
     ]

@@ -24,7 +24,7 @@ from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.dask_arrays import LazyRows, known_lengths
 from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
 from dask_dml._matrix.categorical import CodedMatrix
-from dask_dml._matrix.operations import empty_csr, is_csr
+from dask_dml._matrix.operations import as_dense, empty_csr, is_csr
 from dask_dml.errors import DataError
 
 # Estimated bytes per string in a DataFrame, including overhead.
@@ -222,7 +222,7 @@ def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
     import pandas as pd
 
     rows = converter(part)
-    rows = rows.toarray() if hasattr(rows, "toarray") else np.asarray(rows)
+    rows = np.asarray(as_dense(rows))
     return pd.DataFrame(rows, part.index, columns)
 
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._engine.query import Block, Phase, Query, Step, Summable, TargetResult
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._utils.typing import Array
@@ -403,7 +403,7 @@ class FeatureSummaryPhase(Phase):
         )
 
     def _locate_not_finite(self, X: BlockMatrix, block: int) -> str:
-        given: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
+        given: Any = expand_codes(X)
         if not scipy.sparse.issparse(given):
             # Zero out the finite values, so that the COO matrix below stays small.
             given = np.where(np.isfinite(given), 0.0, given)

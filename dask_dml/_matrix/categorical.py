@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import scipy.sparse
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._utils.typing import Array
 
@@ -162,6 +162,16 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM reject spars
         if "block" in vars(self) and is_whole and not isinstance(rows, int | np.integer):
             return CodedMatrix(self.block[rows])
         return super().__getitem__(key)
+
+
+def expand_codes(X: Any) -> Any:
+    """Convert a `CategoricalBlock` to CSR, and return any other input unchanged."""
+    return X.to_csr() if isinstance(X, CategoricalBlock) else X
+
+
+def coded_row_nbytes(dtype: DTypeLike, n_numbers: int, n_groups: int) -> int:
+    """Return the size of one row of a `CategoricalBlock` whose numbers have this dtype."""
+    return n_numbers * np.dtype(dtype).itemsize + n_groups * np.dtype(np.int32).itemsize
 
 
 def unwrap_coded_matrix(X: Any) -> Any:

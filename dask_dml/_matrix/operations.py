@@ -11,7 +11,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
 from dask_dml._utils.typing import Array
 
 BlockMatrix: TypeAlias = (
@@ -32,6 +32,13 @@ def matrix_nbytes(X: Any) -> int:
     is_sparse = scipy.sparse.issparse(X)
     parts = (X.data, X.indices, X.indptr) if is_sparse else (X,)
     return sum(int(part.nbytes) for part in parts)
+
+
+def max_row_nbytes(X: Any) -> int:
+    """Return the size of a row's values in blocks like X, counting sparse rows as if dense."""
+    if isinstance(X, CategoricalBlock):
+        return coded_row_nbytes(X.dtype, X.numbers.shape[1], len(X.sizes))
+    return int(X.dtype.itemsize * X.shape[1])
 
 
 def longest_row(X: Any) -> int:
@@ -82,10 +89,11 @@ def is_csr(values: Any) -> bool:
 
 
 def as_csr(values: Any, dtype: Any = None) -> Csr:
-    """Convert a sparse matrix to canonical CSR format, with sorted indices and no duplicates.
+    """Convert a block to canonical CSR format, with sorted indices and no duplicates.
 
     If `dtype` is not given, float32 is preserved and all other dtypes are converted to float64.
     """
+    values = expand_codes(values)
     dtype = dtype or (np.float32 if values.dtype == np.float32 else np.float64)
     is_ready = isinstance(values, scipy.sparse.csr_array) and values.dtype == dtype
     rows = values if is_ready else scipy.sparse.csr_array(values, dtype=dtype)
@@ -326,7 +334,7 @@ def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterato
         stop = min(start + rows, n_rows)
         design = scratch[: stop - start]
         values = X[start:stop]
-        design[:, :n_columns] = values.toarray() if hasattr(values, "toarray") else values
+        design[:, :n_columns] = as_dense(values)
         design[:, n_columns:] = 1.0
         if shift is not None:
             design[:, :n_columns] -= shift

@@ -16,8 +16,14 @@ import numpy as np
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query, SumRecord
 from dask_dml._engine.solver import Solver, State, check_convergence
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import as_csr, design_blocks, matrix_nbytes, stack_rows, take_rows
+from dask_dml._matrix.operations import (
+    as_csr,
+    as_dense,
+    design_blocks,
+    matrix_nbytes,
+    stack_rows,
+    take_rows,
+)
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.typing import Array
 
@@ -32,7 +38,7 @@ def choose_origin(centers: Array) -> Array:
 
 def dense(rows: Any) -> Array:
     """Convert a small dense or sparse matrix to a dense float64 array."""
-    return np.asarray(rows if isinstance(rows, np.ndarray) else rows.toarray(), np.float64)
+    return np.asarray(as_dense(rows), np.float64)
 
 
 def stack_mixed_rows(parts: Sequence[Any]) -> Any:
@@ -42,9 +48,7 @@ def stack_mixed_rows(parts: Sequence[Any]) -> Any:
 
 
 def _dense_or_csr(X: Any) -> Any:
-    if isinstance(X, np.ndarray):
-        return X
-    return as_csr(X.to_csr() if isinstance(X, CategoricalBlock) else X)
+    return X if isinstance(X, np.ndarray) else as_csr(X)
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,6 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import PrecomputedSums
-from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     as_csr,
     design_blocks,
@@ -459,7 +458,7 @@ def _squared_distances(X: Any, mean: Array) -> Array:
     if isinstance(X, np.ndarray):
         norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
         return np.concatenate([np.empty(0), *norms])
-    terms = as_csr(X.to_csr() if isinstance(X, CategoricalBlock) else X, np.float64).copy()
+    terms = as_csr(X, np.float64).copy()
     _, center = split_center(implicit_rows(terms), mean)
     terms.data = (terms.data - mean[terms.indices]) ** 2 - center[terms.indices] ** 2
     return np.asarray(terms.sum(axis=1) + (center**2).sum())

@@ -30,6 +30,7 @@ from dask_dml._data.dask_frames import (
     unchanged,
 )
 from dask_dml._data.dtypes import is_missing_value, value_type
+from dask_dml._matrix.operations import max_row_nbytes
 from dask_dml.errors import DataError
 
 Converter = Callable[[Any], Any]
@@ -128,7 +129,7 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
         return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
     if not rows.is_raw:
         step = compose_converters(rows.converter, step)
-    row_nbytes = empty.dtype.itemsize * empty.shape[1]
+    row_nbytes = max_row_nbytes(empty)
     encoding = FrameEncoding(
         rows.frame, step, pd.RangeIndex(empty.shape[1]), empty.dtype, row_nbytes, rows.lengths
     )

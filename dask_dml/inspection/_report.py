@@ -12,14 +12,15 @@ import numpy as np
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.dtypes import default_names
+from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import atomic_path, refuse_url
+from dask_dml._utils.pipelines import iter_steps
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
 from dask_dml.inspection._error_analysis import analyse_test_set
 from dask_dml.inspection._test_pass import FittedSteps, run_test_pass
-from dask_dml.metrics._evaluate import iter_steps
 
 # These fitted attributes rank the features. Each is mapped to the title of its table in the report
 # and the heading of the value column.
@@ -141,7 +142,7 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
         return None
     title, kind = _ATTRIBUTES[attribute]
     weights = getattr(model, attribute)
-    weights = np.atleast_2d(weights.toarray() if hasattr(weights, "toarray") else weights)
+    weights = np.atleast_2d(as_dense(weights))
     names = _get_feature_names(steps)
     if names is None or len(names) != weights.shape[1]:
         names = default_names(weights.shape[1])

@@ -43,6 +43,8 @@ from dask_dml._data.dtypes import (
 from dask_dml._data.inputs import Rows, open_rows, open_with_target
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import as_dense
+from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -50,10 +52,8 @@ from dask_dml.metrics._evaluate import (
     ScoredSamples,
     compute_scores,
     flatten_labels,
-    iter_steps,
     predict_labels,
     score_rows,
-    walk_steps,
 )
 from dask_dml.metrics._summary import compute_class_indices, is_known_class, unknown_classes_error
 
@@ -384,7 +384,7 @@ def _as_table(X: Any, names: Any) -> Any:
         return as_table(X, names)
     if X.shape[1] > _MAX_COLUMNS:
         return None
-    return pd.DataFrame(X.toarray() if hasattr(X, "toarray") else X, columns=names)
+    return pd.DataFrame(as_dense(X), columns=names)
 
 
 def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import as_dense
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
 # `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.
@@ -36,7 +37,7 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
             if not np.any(np.minimum(*category_counts)):
                 leaky_categorical.append(names[int(first)].rpartition("=")[0] or names[int(first)])
         X = X.numbers
-    numbers = X.toarray() if hasattr(X, "toarray") else np.asarray(X)
+    numbers = np.asarray(as_dense(X))
     lowest, highest = (
         [extreme(numbers[mask], axis=0) for mask in class_masks] for extreme in (np.min, np.max)
     )

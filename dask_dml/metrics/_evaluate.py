@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
-from sklearn.pipeline import Pipeline
 
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.join import JoinedRows
+from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._summary import classification_metrics, regression_metrics
 
@@ -87,28 +86,6 @@ def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> 
 def flatten_labels(model: Any, y: NDArray[Any]) -> NDArray[Any]:
     """Ravel a classifier's labels to shape (n,) if they were given as a column vector."""
     return y[:, 0] if is_classifier(model) and y.shape[1:] == (1,) else y
-
-
-def iter_steps(model: Any) -> Iterator[Any]:
-    """Yield the steps of a pipeline, flattening nested pipelines.
-
-    A search is replaced by its best estimator. Any other model is yielded as a single step.
-    """
-    model = getattr(model, "best_estimator_", model)
-    if not isinstance(model, Pipeline):
-        yield model
-        return
-    for _, step in model.steps:
-        if step is not None and step != "passthrough":
-            yield from iter_steps(step)
-
-
-def walk_steps(model: Any) -> Iterator[Any]:
-    """Yield the fitted steps of a model, including those nested in a `ColumnTransformer`."""
-    for step in iter_steps(model):
-        yield step
-        for _, branch, _ in getattr(step, "transformers_", ()):
-            yield from walk_steps(branch)
 
 
 def compute_scores(model: Any, X: Any) -> Any:

@@ -54,7 +54,7 @@ from dask_dml._data.io.file_schema import CsvOptions
 from dask_dml._data.io.notation import get_decimals
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
-from dask_dml._matrix.operations import as_csr, is_csr
+from dask_dml._matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
 from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
@@ -138,7 +138,7 @@ def _apply(
         return CategoricalBlock(result.numbers, result.codes, result.sizes)
     if issparse(result) and getattr(step, "sparse_output", False):
         return as_csr(result)
-    return np.asarray(result.toarray() if hasattr(result, "toarray") else result)
+    return np.asarray(as_dense(result))
 
 
 def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> Any:
@@ -295,9 +295,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         step = self._without_output_config()
         frame = self._select(before.frame) if before.is_raw else before.frame
         empty = self._empty_output(before.dtype)
-        row_nbytes = empty.dtype.itemsize * empty.shape[1]
-        if isinstance(empty, CategoricalBlock):
-            row_nbytes = empty.dtype.itemsize * empty.numbers.shape[1] + 4 * empty.codes.shape[1]
+        row_nbytes = max_row_nbytes(empty)
         surrogate = (
             step._transform_surrogate(before.surrogate)
             if isinstance(before.surrogate, SurrogateSample)
@@ -399,9 +397,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
                 return None
             rows = self._transform_rows(X.sampled_rows)
-            return SurrogateSample.of_rows(
-                rows.toarray() if hasattr(rows, "toarray") else rows, names
-            )
+            return SurrogateSample.of_rows(as_dense(rows), names)
         if isinstance(empty := self._empty_output(np.float64), CategoricalBlock):
             return empty
         if not (X.selected_is_counted.all() or self._is_affine(X)):

@@ -26,6 +26,7 @@ from dask_dml._data.dask_frames import (
 )
 from dask_dml._data.dtypes import check_numeric, non_numeric_kind
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.operations import as_dense, max_row_nbytes
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +51,7 @@ class Features:
         table, converter = rows.encoding, rows.encoding.converter
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
         if is_dask_frame(result):  # `set_output` requested a DataFrame, so codes are densified too
-            converter = compose_converters(converter, _as_dense)
+            converter = compose_converters(converter, as_dense)
         elif table.has_codes:
             function = (
                 converter.compute(scheduler="sync") if isinstance(converter, Delayed) else converter
@@ -75,10 +76,6 @@ class Features:
         )
 
 
-def _as_dense(block: Any) -> Any:
-    return block.toarray() if hasattr(block, "toarray") else block
-
-
 def _weigh(weight: float, block: Any) -> Any:
     return (block.toarray() if isinstance(block, CategoricalBlock) else block) * weight
 
@@ -99,7 +96,7 @@ def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.
     frames = [
         block.reset_index(drop=True)
         if isinstance(block, pd.DataFrame)
-        else pd.DataFrame(values := _as_dense(block), dtype=values.dtype)
+        else pd.DataFrame(values := as_dense(block), dtype=values.dtype)
         for block in blocks
     ]
     return pd.concat(frames, axis=1).set_axis(index).set_axis([*names], axis=1)
@@ -109,7 +106,7 @@ def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
     """Stack blocks horizontally, with all numeric columns before all category codes."""
     coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
     numbers = [
-        block.numbers if isinstance(block, CategoricalBlock) else _as_dense(_as_numbers(block))
+        block.numbers if isinstance(block, CategoricalBlock) else as_dense(_as_numbers(block))
         for block in blocks
     ]
     sizes = tuple(size for block in coded for size in block.sizes)
@@ -125,7 +122,7 @@ def _stack_sparse(blocks: Sequence[Any]) -> Any:
 
 
 def _stack_dense(blocks: Sequence[Any]) -> Any:
-    return np.hstack([_as_dense(_as_numbers(block)) for block in blocks])
+    return np.hstack([as_dense(_as_numbers(block)) for block in blocks])
 
 
 def _as_numbers(block: Any) -> Any:
@@ -171,9 +168,7 @@ def join_features(
             check_numeric(meta)
     stack = {"sparse": _stack_sparse, "codes": stack_codes, "dense": _stack_dense}[layout]
     meta = stack(metas)
-    row_nbytes = meta.dtype.itemsize * meta.shape[1]
-    if layout == "codes":
-        row_nbytes = meta.dtype.itemsize * meta.numbers.shape[1] + 4 * len(meta.sizes)
+    row_nbytes = max_row_nbytes(meta)
     surrogates = [each.surrogate for each in branches]
     has_surrogates = layout == "dense" and all(
         isinstance(each, SurrogateSample) for each in surrogates

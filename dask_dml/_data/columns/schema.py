@@ -45,6 +45,7 @@ from dask_dml._data.parse_warnings import (
     describe_unparsed,
     warn_of_columns,
 )
+from dask_dml._matrix.categorical import coded_row_nbytes
 from dask_dml.errors import DataError
 
 # A column without any usable value is reported if, by the training frequencies, that is less likely
@@ -351,7 +352,7 @@ def encode_table(
         table = map_with_position(_number_partition, table)
     if isinstance(encoder, FrameEncoder):
         return map_partitions(encode, table, lengths)
-    nbytes = np.dtype(encoder.dtype).itemsize * encoder.n_numbers + 4 * len(encoder.sizes)
+    nbytes = coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes))
     has_codes = bool(encoder.sizes)
     return EncodedRows.of_frame(
         FrameEncoding(

@@ -46,8 +46,8 @@ from dask_dml._data.zarr.store import (
     write_chunk,
     write_whole,
 )
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import as_csr, empty_csr, row_counts
+from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes
+from dask_dml._matrix.operations import as_csr, as_dense, empty_csr, row_counts
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -278,7 +278,7 @@ def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
 
 def dense_block(block: Any) -> NDArray[Any]:
     """Convert a dense or sparse block to a dense array of floats."""
-    block = block.toarray() if hasattr(block, "toarray") else np.asarray(block)
+    block = np.asarray(as_dense(block))
     return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))
 
 
@@ -474,7 +474,7 @@ def _plan_features(
     """Return the storage format of the features, their block grid and the mean bytes per value."""
     (n_rows, n_columns), dtype = rows.X.shape, rows.X.dtype
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    nbytes = n_rows * (n_numbers * dtype.itemsize + 4 * len(rows.categories))
+    nbytes = n_rows * coded_row_nbytes(dtype, n_numbers, len(rows.categories))
     is_sparse = issparse(rows.X._meta)
     if is_sparse:
         if layout != "horizontal":

@@ -34,7 +34,7 @@ from dask_dml._data.zarr.store import (
     write_chunk,
     write_whole,
 )
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._matrix.operations import Csr, empty_csr, stack_rows
 from dask_dml.errors import DataError
 
@@ -250,7 +250,7 @@ class CategoricalFeatures(Features):
         return super().read_sample(arrays, n_columns).to_csr()
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
-        row_bytes = self.n_numbers * self.dtype.itemsize + len(self.sizes) * _INDEX.itemsize
+        row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
         return tuple(n * row_bytes for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:

@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.query import SumRecord
-from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_csr
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
@@ -110,5 +109,5 @@ def _to_kernel_arrays(X: Any) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
     if isinstance(X, np.ndarray):
         values = np.ascontiguousarray(X, np.float32 if X.dtype == np.float32 else np.float64)
         return values.reshape(-1), np.empty(0, np.int32), np.empty(0, np.int32)
-    rows = as_csr(X.to_csr() if isinstance(X, CategoricalBlock) else X)
+    rows = as_csr(X)
     return rows.data, rows.indices, rows.indptr
