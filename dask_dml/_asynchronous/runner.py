@@ -35,7 +35,7 @@ from dask_dml._asynchronous.transport.message import Handler, Message, Transport
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.query import Block, Executor, Query, RoundResult, ShardResult, Stopwatch
-from dask_dml.errors import ClusterError, StaleRunError, TransportError
+from dask_dml.errors import StaleRunError, TransportError
 
 T = TypeVar("T")
 
@@ -78,8 +78,6 @@ class ClusterNetwork:
             reply = future.result()
         except (TimeoutError, OSError):
             return None
-        except ClusterError:  # the fit is over
-            reply = None
         return Message("unknown") if reply is None else decode(reply)
 
 

@@ -220,9 +220,14 @@ class FaultMonitor(SchedulerPlugin):
         }
         return await forward_rpc(self._scheduler.rpc, request._replace(subtree=subtree))
 
-    def dml_directory(self, run: str, phase: int, message: bytes) -> bytes:
-        """Handle a peer's message to the `Rendezvous` of a training phase."""
-        rendezvous = self._get_run(run).rendezvous_by_phase.setdefault(phase, Rendezvous())
+    def dml_directory(self, run: str, phase: int, message: bytes) -> bytes | None:
+        """Handle a peer's message to the `Rendezvous` of a training phase.
+
+        A slow peer may send one after the run has ended. That is no error, and the reply is None.
+        """
+        if run not in self._runs:
+            return None
+        rendezvous = self._runs[run].rendezvous_by_phase.setdefault(phase, Rendezvous())
         request = decode(message)
         if "steps" in request.values:
             self._scheduler.log_event(STEPS_TOPIC, {"run": run, **request.values})
