@@ -41,7 +41,8 @@ def list_public_names():
         for each in getattr(module, "__all__", dir(module)):
             value = getattr(module, each)
             is_metric = hasattr(value, "__wrapped__") or each.endswith("_score")
-            if is_metric or not name.startswith("metrics"):
+            is_inference = each in ("LikelihoodRatio", "Summary", "likelihood_ratio")
+            if is_metric or not (name.startswith("metrics") or is_inference):
                 yield each
 
 

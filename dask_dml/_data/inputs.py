@@ -146,7 +146,7 @@ class Rows:
             parties = ", ".join(repr(party.name) for party in self.dataset.owners)
             raise IncompatibleError(
                 f"{what} needs values of single rows, and those of {parties} must stay with their "
-                "owners: have each party do this on its own store"
+                "parties: have each party do this on its own store"
             )
 
     @property

@@ -212,7 +212,7 @@ class KMeans(
         if is_pinned and callable(self.init):
             raise IncompatibleError(
                 "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
-                "owners: leave init out, or give the initial centers as an array"
+                "parties (owners=): leave init out, or give the initial centers as an array"
             )
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
         starts = Starts(self.init, self.n_clusters, self._n_init, self.max_iter, seed)

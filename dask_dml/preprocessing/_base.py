@@ -73,7 +73,7 @@ def open_table(X: Any) -> Any:
     if dataset is not None:
         if hasattr(dataset, "owners"):
             raise IncompatibleError(
-                f"the data of {dataset.url} would have to leave the parties that own it: transform "
+                f"the rows of {dataset.url} must stay with their parties (owners=): transform "
                 "each party's table before write_dataset or ingest"
             )
         X = dataset.X

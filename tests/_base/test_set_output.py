@@ -151,7 +151,7 @@ def test_components_are_transformed_back_into_their_container(container, tmp_pat
 
 def test_rows_of_another_width_are_not_transformed_back():
     scaler = preprocessing.StandardScaler().fit(ROWS[["a"]])
-    with pytest.raises(DataError, match=r"X has 3 columns, and StandardScaler makes 1"):
+    with pytest.raises(DataError, match=r"X has 3 columns, but StandardScaler produces 1"):
         scaler.inverse_transform(da.ones((4, 3)))
 
 

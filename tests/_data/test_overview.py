@@ -64,7 +64,7 @@ CASES = [
     (
         rows(*[500_000] * 16),
         fleet(2, 1, 480 * MB - 12),
-        "38.15 MiB are too large .* 457.76 MiB a",
+        "38.15 MiB are too large .* 457.76 MiB per thread",
     ),
     (
         rows(*[500_000] * 16),

@@ -28,7 +28,7 @@ ESTIMATORS = {
     name: getattr(package, name)
     for package in (linear_model, ensemble)
     for name in package.__all__
-    if name not in ("load_model", "PoissonRegression")  # the latter is like dask-ml's
+    if hasattr(getattr(package, name), "fit") and name != "PoissonRegression"  # which is dask-ml's
 }
 KEYWORD = inspect.Parameter.KEYWORD_ONLY
 X = np.random.default_rng(0).normal(size=(60, 3))

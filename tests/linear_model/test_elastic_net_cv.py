@@ -126,5 +126,5 @@ def test_invalid_arguments_are_refused():
 
 
 def test_too_many_columns_are_refused():
-    with pytest.raises(IncompatibleError, match="GridSearchCV around Lasso"):
+    with pytest.raises(IncompatibleError, match="GridSearchCV on Lasso"):
         LassoCV().fit(np.eye(20, 20_000), np.arange(20.0))

@@ -128,7 +128,7 @@ def test_all_workers_die_at_once_and_new_ones_take_over(
     assert kinds(fitted).count("worker-lost") == 2
 
 
-@pytest.mark.parametrize("when", ["survey", "round"])
+@pytest.mark.parametrize("when", ["summary", "round"])
 def test_a_worker_killed_in_the_middle_of_a_round(
     client, problem, undisturbed, descent, same_bits, on_round, when, monkeypatch
 ):
@@ -146,7 +146,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
 
     X = problem.lazy(problem.X).map_blocks(deadly, dtype=float, meta=np.empty((0, 0)))
     callbacks = []
-    if when == "survey":
+    if when == "summary":
         armed.set()
     else:
         # Blocks are read anew every round.

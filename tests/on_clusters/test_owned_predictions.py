@@ -214,7 +214,9 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
     workers = fetch_workers(client)
     ran = [(key, owner_of(workers[at])) for key, at in done.at]
     # Parts are scored in tasks of one name, a name for each owner.
-    scoring = {(key[0], owner) for key, owner in ran if key[0].startswith("score_rows")}
+    scoring = {
+        (key[0], owner) for key, owner in ran if key[0].startswith("compute_raw_predictions")
+    }
     assert sorted(owner for _, owner in scoring) == sorted(OWNERS)
     assert len({name for name, _ in scoring}) == len(OWNERS)
     # Owners read their own columns; the shop, which has the target, does the rest.
@@ -224,7 +226,7 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
     assert read["bank"] == {"bank"}
     assert all(found <= {owner} for owner, found in read.items())
     parts = {key for part in dataset.parts for key in part.__dask_graph__().to_dict()}
-    others = {o for key, o in ran if key not in parts and "score_rows" not in str(key)}
+    others = {o for key, o in ran if key not in parts and "compute_raw_predictions" not in str(key)}
     assert others == {"shop"}
 
 

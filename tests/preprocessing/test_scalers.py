@@ -104,7 +104,7 @@ def test_data_stay_with_their_owners(tmp_path):
     stores = [tmp_path / name for name in ("north.zarr", "south.zarr")]
     for store in stores:
         dml.write_dataset(store, VISITS[["amount"]], VISITS["items"])
-    with pytest.raises(IncompatibleError, match="leave the parties that own it"):
+    with pytest.raises(IncompatibleError, match="must stay with their parties"):
         StandardScaler().fit(dml.open_dataset(stores, join="rows"))
 
 

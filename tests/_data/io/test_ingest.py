@@ -397,7 +397,7 @@ def test_files_with_different_columns_are_named(tmp_path, suffix):
         ("a.csv", "a,a,late\n1,2,3\n", r"a\.csv has more than one column named a"),
         ("a.parquet", "", r"a\.parquet cannot be read"),
         ("a.svm", "", r"a\.svm has no rows"),
-        ("a.xyz", "1", r"a\.xyz: its format cannot be told .* format='csv'"),
+        ("a.xyz", "1", r"a\.xyz: its format cannot be inferred .* format='csv'"),
     ],
 )
 def test_files_without_a_table_are_named(tmp_path, name, content, message):

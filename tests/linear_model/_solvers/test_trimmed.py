@@ -103,7 +103,7 @@ def test_a_sum_names_the_workers_that_disagree(ten_workers):
 @pytest.mark.parametrize(
     ("model", "match"),
     [
-        (Lasso(), "objective of this Lasso needs sums .* trimmed-mean"),
+        (Lasso(), "objective of this Lasso needs synchronous sums.* trimmed-mean"),
         (LogisticRegression(), "at least 4, found 1: give a dask array .* smaller chunks"),
     ],
 )
