@@ -3,16 +3,20 @@ PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 PEERS := .venv-bench
 TRIAL := .venv-trial
+NEWEST := .venv-newest
+LOWEST := .venv-lowest
+NEWEST_PYTHON := 3.14
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: help install demo test test-all lint format docs dist bench clean
+.PHONY: help install demo test test-all test-newest test-lowest coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo      fit a model on the New York flights of 2013, killing a worker on the way"
-	@echo "make test      run the tests            make test-all  with the slow ones"
-	@echo "make lint      ruff and mypy            make format    let ruff rewrite"
+	@echo "make test      run the quick tests      make test-all  with the slow ones"
+	@echo "make coverage  report what they cover   make test-newest, test-lowest  with other versions"
+	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
 	@echo "make install   the package, JupyterLab and example data, in $(VENV)"
@@ -60,20 +64,51 @@ install: $(VENV)/.stamp-user
 demo: $(VENV)/.stamp-demo
 	$(BIN)/dask dml demo
 
-# Tests wait for other processes, so more of them run at a time than there are cores. Each process has
-# a cluster of its own, which the tests of a file share.
-LOCAL := -n 3 --dist worksteal --ignore=tests/on_clusters
-CLUSTER := -n 3 --dist loadfile tests/on_clusters
+# The newest Python comes from conda-forge if micromamba is there, and otherwise from uv.
+$(NEWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
+	rm -rf $(NEWEST)
+	if command -v micromamba >/dev/null; then \
+	  micromamba create -q -y -p "$(CURDIR)/$(NEWEST)" -c conda-forge python=$(NEWEST_PYTHON); \
+	else $(BIN)/uv venv -q -p $(NEWEST_PYTHON) $(NEWEST); fi
+	$(BIN)/uv pip install -q -p $(NEWEST)/bin/python --compile-bytecode --editable '.[test]'
+	@touch $@
 
-# One BLAS thread a process: more threads than cores would spin.
-test test-all: export OMP_NUM_THREADS := 1
+# The package's own dependencies have their lowest declared versions; test tools adapt to them.
+$(LOWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
+	$(BIN)/uv venv -q --clear -p $(BIN)/python $(LOWEST)
+	$(BIN)/uv pip compile -q -p $(LOWEST)/bin/python --resolution lowest-direct --only-binary :all: \
+	  --no-deps pyproject.toml -o $(LOWEST)/pins.txt
+	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python --compile-bytecode -c $(LOWEST)/pins.txt --editable '.[test]'
+	@touch $@
+
+# $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). Tests on clusters mostly wait for other processes, so
+# more of them run at a time than there are cores; the tests of a file share one cluster. Each process
+# gets one BLAS thread, since more threads than cores would spin.
+PYTEST = OMP_NUM_THREADS=1 PATH="$$PATH:$(CURDIR)/$(BIN)" $(1)/bin/python -m pytest -m "$(2)" $(3)
+define run-tests
+$(PYTEST) -n 2 --dist worksteal --ignore=tests/on_clusters
+$(PYTEST) -n 3 --dist loadfile tests/on_clusters
+endef
+
+MARKS := not slow
 test: $(VENV)/.stamp-dev
-	$(BIN)/python -m pytest $(LOCAL) -m "not slow"
-	$(BIN)/python -m pytest $(CLUSTER) -m "not slow"
+	$(call run-tests,$(VENV),$(MARKS))
 
 test-all: $(VENV)/.stamp-dev
-	$(BIN)/python -m pytest $(LOCAL)
-	$(BIN)/python -m pytest $(CLUSTER)
+	$(call run-tests,$(VENV))
+
+test-newest: $(NEWEST)/.stamp
+	$(call run-tests,$(NEWEST),$(MARKS))
+
+test-lowest: $(LOWEST)/.stamp
+	$(call run-tests,$(LOWEST),$(MARKS))
+
+# The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
+coverage: $(NEWEST)/.stamp
+	$(NEWEST)/bin/coverage erase
+	$(call run-tests,$(NEWEST),$(MARKS),--cov --cov-append --cov-report=)
+	$(NEWEST)/bin/coverage html --quiet
+	$(NEWEST)/bin/coverage report
 
 lint: $(VENV)/.stamp-dev
 	$(BIN)/ruff check .
@@ -103,5 +138,5 @@ bench: $(VENV)/.stamp-dev $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:
-	rm -rf $(VENV) $(PEERS) $(TRIAL) build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

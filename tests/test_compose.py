@@ -52,6 +52,7 @@ def as_array(values):
     return values.toarray() if hasattr(values, "toarray") else np.asarray(values)
 
 
+@pytest.mark.slow
 def test_three_branches_read_the_data_once():
     frame, reads = count_reads(VISITS)
     mine, theirs = make_columns(MINE), make_columns(THEIRS)
@@ -70,6 +71,7 @@ def test_three_branches_read_the_data_once():
         )
 
 
+@pytest.mark.slow
 def test_a_model_computes_with_codes_and_reads_the_data_once_more():
     frame, reads = count_reads(VISITS.assign(y=Y))
     model = make_pipeline(make_columns(MINE), LogisticRegression()).fit(frame, frame["y"])
@@ -83,6 +85,7 @@ def test_a_model_computes_with_codes_and_reads_the_data_once_more():
     np.testing.assert_allclose(model.predict_proba(frame), expected, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_a_saved_model_takes_raw_rows_in_any_order(tmp_path):
     frame, _ = count_reads(VISITS.assign(y=Y))
     model = make_pipeline(make_columns(MINE), LogisticRegression()).fit(frame, frame["y"])
@@ -97,6 +100,7 @@ def test_a_saved_model_takes_raw_rows_in_any_order(tmp_path):
     np.testing.assert_allclose(again.predict_proba(VISITS), expected, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_searches_take_dask_frames():
     frame, _ = count_reads(VISITS.assign(y=Y))
     model = make_pipeline(make_columns(MINE), LogisticRegression())
@@ -116,6 +120,7 @@ def test_steps_after_it_learn_without_reading():
     np.testing.assert_allclose(found.std(axis=0, ddof=0), 1.0)
 
 
+@pytest.mark.slow
 def test_a_loaded_transformer_can_be_fitted_again(tmp_path):
     frame, _ = count_reads(VISITS.drop(columns="country"))
     columns = compose.make_column_transformer(
@@ -128,6 +133,7 @@ def test_a_loaded_transformer_can_be_fitted_again(tmp_path):
     np.testing.assert_array_equal(loaded.fit_transform(frame).compute(), expected)
 
 
+@pytest.mark.slow
 def test_weights_scale_the_features():
     frame, _ = count_reads(VISITS)
     weights = {"onehotencoder": 2.0, "pipeline-1": 0.5}

@@ -115,6 +115,7 @@ def assert_same(rows, expected):
     assert [*getattr(rows, "columns", ())] == [*getattr(expected, "columns", ())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in COLUMNS]
 )
@@ -147,6 +148,7 @@ def test_words_beside_categories_are_those_of_scikit_learn():
     assert_same(mixed.transform(with_empty_partition(table)), theirs.transform(table))
 
 
+@pytest.mark.slow
 def test_all_branches_learn_in_one_pass():
     frame, reads = count_reads(TICKETS.assign(late=TICKETS["hours"] > 2))
     columns = make_column_transformer(
@@ -196,6 +198,7 @@ def test_a_table_vectorizer_warns_once_for_all_partitions():
     assert len(caught) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lazy", [True, False])
 def test_cross_fitted_branches_keep_their_rows_if_dask_fuses_files(is_lazy, tmp_path):
     rng = np.random.default_rng(0)

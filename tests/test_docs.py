@@ -28,6 +28,7 @@ PAGES = [
 SLOW_PAGES = ("choosing-a-tool", "clusters", "faults", "how-to", "layouts", "training", "tutorial")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
     [

@@ -57,6 +57,7 @@ def failures(estimator):
     return dict.fromkeys(checks, "a row of weight 2 is one draw, step or row, and not two")
 
 
+@pytest.mark.sampled(70)
 @parametrize_with_checks(
     [
         LogisticRegression(),

@@ -40,6 +40,7 @@ def assert_alike(found, expected, X):
     np.testing.assert_array_equal(found.predict(X), expected.predict(X))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -70,6 +71,7 @@ def test_a_weight_counts_like_repeated_rows(rows, model):
     assert_alike(model.fit(X, y, weight), expected, X)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [GaussianNB(), MultinomialNB()])
 def test_all_kinds_of_rows_give_the_same_model(rows, tmp_path, model):
     X, y, _ = rows
@@ -88,6 +90,7 @@ def test_all_kinds_of_rows_give_the_same_model(rows, tmp_path, model):
     assert_alike(model.fit(table[[*"abcd"]], table["y"]), partly, frame[[*"abcd"]])
 
 
+@pytest.mark.slow
 def test_categories_count_like_their_indicators(rows):
     X, y, _ = rows
     frame = pd.DataFrame(X[:, :2].astype(int).astype(str), columns=["left", "right"])

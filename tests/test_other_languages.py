@@ -27,6 +27,7 @@ def fitted():
     return LogisticRegression().fit(X, y.map({0: "malignant", 1: "benign"})), X
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overwritten", [False, True])
 def test_node_predicts_the_same_probabilities(tmp_path, fitted, overwritten):
     model, X = fitted

@@ -92,6 +92,7 @@ def run_python(code):
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_import_leaves_optional_packages_alone():
     code = f"""
 import json, sys
@@ -105,6 +106,7 @@ print(json.dumps([found, "numba" in sys.modules]))
     assert run_python(code) == [[], False]
 
 
+@pytest.mark.slow
 def test_a_dask_command_of_another_package_does_not_wait_for_ours():
     code = """
 import json, sys

@@ -65,6 +65,7 @@ def test_predictions_are_lazy_and_have_the_chunks_of_the_rows(rows):
     np.testing.assert_array_equal(model.predict(X), model.estimator.predict(X))
 
 
+@pytest.mark.slow
 def test_an_estimator_that_is_fitted_already_takes_all_kinds_of_rows(rows, frame, tmp_path):
     X, y = rows
     table = dd.from_pandas(frame, npartitions=4)
@@ -146,6 +147,7 @@ def test_the_default_score_is_the_estimators_own(rows, model):
     assert wrapped.score(X, y) == model.score(X, y)
 
 
+@pytest.mark.slow
 def test_a_model_of_categories_needs_no_example(rows):
     frame = pd.DataFrame({"colour": np.where(rows[1] == "yes", "red", "blue"), "n": rows[0][:, 0]})
     encoder = make_column_transformer((OneHotEncoder(), ["colour"]), remainder="passthrough")
@@ -162,6 +164,7 @@ def test_a_missing_method_is_named(rows):
         _ = model.predict_proba
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["arrays", "arrays of unknown length", "frames", "datasets"])
 def test_an_estimator_learns_one_block_after_the_other(rows, frame, kind, tmp_path):
     X, y = rows
@@ -238,6 +241,7 @@ def test_few_blocks_are_read_ahead(rows):
     assert max(ahead) <= 4
 
 
+@pytest.mark.slow
 def test_an_incremental_estimator_is_a_step_and_a_candidate(rows, frame):
     X, y = rows
     table = dd.from_pandas(frame, npartitions=4)

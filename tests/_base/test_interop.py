@@ -104,6 +104,7 @@ def test_a_candidate_of_another_library_gets_data_in_memory():
     assert actual.best_score_ == pytest.approx(expected.best_score_)
 
 
+@pytest.mark.slow
 def test_custom_scorers_of_our_estimators_get_data_and_routed_metadata_in_memory():
     def metric(y_true, y_pred, cost):
         assert (type(y_true), type(y_pred), type(cost)) == (pd.Series, np.ndarray, pd.Series)
@@ -132,6 +133,7 @@ def test_custom_scorers_of_our_estimators_get_data_and_routed_metadata_in_memory
         np.testing.assert_allclose(actual[f"test_{name}"], expected[f"test_{name}"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", [Ridge, sklearn.linear_model.Ridge])
 def test_a_dataset_supplies_its_names_target_and_weights(tmp_path, kind):
     X, y, weights = TABLE[["a", "b"]], TABLE["y"], TABLE["w"]
@@ -153,6 +155,7 @@ def test_the_rows_of_parties_are_not_loaded_for_another_library(tmp_path):
         cross_validate(sklearn.linear_model.Ridge(), dml.open_dataset(stores, join="rows"))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Number of classes in training fold")
 def test_probabilities_have_a_column_for_a_class_that_a_fold_lacks():
     region = np.repeat([0, 1, 2], 20)

@@ -85,6 +85,7 @@ def assert_is_frame(found, X, names):
         pd.testing.assert_index_equal(found.compute().index, ROWS.index)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", TRANSFORMERS)
 @pytest.mark.parametrize(
     "container", ["numpy", "pandas", "polars", "dask array", "dask frame", "dataset", "file"]
@@ -111,6 +112,7 @@ def test_results_have_the_container_of_the_rows(name, container, tmp_path):
     np.testing.assert_allclose(np.asarray(found), expected, atol=1e-9)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", TRANSFORMERS)
 @pytest.mark.parametrize("container", ["numpy", "polars", "dask array", "dask frame", "dataset"])
 @pytest.mark.parametrize("is_global", [False, True])
@@ -125,6 +127,7 @@ def test_frames_are_returned_if_set_output_asks(name, container, is_global, tmp_
     assert_is_frame(found, X, mine.get_feature_names_out().tolist())
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "name", ["StandardScaler", "RobustScaler", "OrdinalEncoder", "OneHotEncoder"]
 )
@@ -149,12 +152,14 @@ def test_components_are_transformed_back_into_their_container(container, tmp_pat
     np.testing.assert_allclose(np.asarray(found), ROWS, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_rows_of_another_width_are_not_transformed_back():
     scaler = preprocessing.StandardScaler().fit(ROWS[["a"]])
     with pytest.raises(DataError, match=r"X has 3 columns, but StandardScaler produces 1"):
         scaler.inverse_transform(da.ones((4, 3)))
 
 
+@pytest.mark.slow
 def test_arrays_keep_their_chunks_through_models(tmp_path):
     X = put_into("dask array", tmp_path)
     y = 2.0 * X[:, 0] + 1.0
@@ -167,6 +172,7 @@ def test_arrays_keep_their_chunks_through_models(tmp_path):
     da.to_zarr(da.concatenate([X.rechunk({1: -1}), scaled], axis=1), str(tmp_path / "both.zarr"))
 
 
+@pytest.mark.slow
 def test_persisted_categories_stay_codes_for_models(tmp_path):
     frame = put_into("dask frame", tmp_path)
     rows = preprocessing.OneHotEncoder().fit_transform(frame).persist()
@@ -190,6 +196,7 @@ def test_selected_rows_keep_their_codes(tmp_path):
     np.testing.assert_allclose(found.coef_, expected.coef_, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_predictions_for_frames_go_with_arrays_of_known_length():
     frame = dd.from_pandas(ROWS, npartitions=3)
     frame = frame[frame["a"] > -10.0]  # Dask knows no lengths after a selection

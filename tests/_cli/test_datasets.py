@@ -40,6 +40,7 @@ class TestIngest:
         frame[300:].to_csv(tmp_path / "part-2.csv", index=False)
         return tmp_path
 
+    @pytest.mark.slow
     def test_all_options(self, csv, data):
         found = call_json(
             "ingest", csv / "all.csv", csv / "out.zarr", "--target", "late", "--drop", "d",
@@ -57,6 +58,7 @@ class TestIngest:
             ds.X[:, :3].compute(), data[0][["a", "b", "c"]].astype(np.float32)
         )
 
+    @pytest.mark.slow
     def test_categories(self, csv):
         found = call_json(
             "ingest", csv / "all.csv", csv / "codes.zarr", "--target", "late", "--drop", "d",
@@ -66,6 +68,7 @@ class TestIngest:
         assert found["feature_names"][-2:] == ["carrier=AA", "carrier=UA"]
         assert found["bytes"] == 600 * (3 * 8 + 4)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("sources", [["part-*.csv"], ["part-1.csv", "part-2.csv"]])
     def test_several_files(self, csv, data, sources):
         options = ["--target", "late", "--drop", "carrier", "--chunks", "100"]
@@ -87,6 +90,7 @@ class TestIngest:
         failed = call(*arguments, "--decimal", ".", status=1)
         assert "with --decimal ','; encode text with --one-hot size, or" in failed.stderr
 
+    @pytest.mark.slow
     def test_an_existing_store_stays_without_overwrite(self, csv):
         arguments = ["ingest", csv / "all.csv", csv / "out.zarr", "--target", "late"]
         arguments += ["--one-hot", "carrier"]
@@ -102,6 +106,7 @@ class TestIngest:
 
 
 class TestRepartition:
+    @pytest.mark.slow
     def test_between_layouts(self, stores, data, tmp_path):
         found = call_json(
             "repartition", stores / "two.zarr", tmp_path / "v.zarr", "--layout", "hybrid",
@@ -112,6 +117,7 @@ class TestRepartition:
         np.testing.assert_array_equal(ds.X.compute(), data[0])
         np.testing.assert_array_equal(ds.y.compute(), data[1])
 
+    @pytest.mark.slow
     def test_on_workers(self, stores, data, tmp_path):
         options = ["--layout", "vertical", "--workers", "1", "--overwrite"]
         result = call("repartition", stores / "two.zarr", tmp_path / "v.zarr", *options)
@@ -151,6 +157,7 @@ class TestInfo:
         assert re.search("block +150, 4\n", text)
         assert "advice" not in text
 
+    @pytest.mark.slow
     def test_advice(self, tmp_path):
         X = np.zeros((400, 3))
         dml.write_dataset(tmp_path / "a.zarr", X, np.zeros(400), "vertical", (5, 1))

@@ -31,6 +31,7 @@ def result(folder, lines):
     return demo.run(folder, 20, lines.append)  # few enough to be fitted in one process
 
 
+@pytest.mark.slow
 def test_a_worker_was_killed_in_mid_fit(result, lines):
     assert any("killing tcp://" in line for line in lines)
     assert len(result["killed"]) == 1
@@ -59,6 +60,7 @@ def test_it_writes_datasets_model_and_plot(result, folder):
     assert model.score(test, test["late"]) == pytest.approx(accuracy, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_only_what_a_demo_left_is_replaced(tmp_path):
     (tmp_path / "train.parquet").write_text("mine")
     with pytest.raises(StoreExistsError):

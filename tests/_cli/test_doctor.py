@@ -37,17 +37,20 @@ def examine(*arguments):
     return done.exit_code, {each["subject"]: each for each in json.loads(done.stdout)["findings"]}
 
 
+@pytest.mark.slow
 def test_a_good_cluster_and_dataset_have_no_problem(cluster, store):
     status, findings = examine(store, "--scheduler", cluster.scheduler_address)
     assert list(findings) == SUBJECTS
     assert (status, [each["remedy"] for each in findings.values()]) == (0, [""] * len(SUBJECTS))
 
 
+@pytest.mark.slow
 def test_without_a_cluster_this_process_is_checked(store):
     status, findings = examine(store)
     assert (status, list(findings)) == (0, ["versions", "reading", "blocks"])
 
 
+@pytest.mark.slow
 def test_problems_come_with_remedies(cluster, store, monkeypatch):
     on_all = commands._on_all
 

@@ -55,6 +55,7 @@ class TestFit:
         assert [fault["kind"] for fault in again["faults"]] == ["checkpoint-resumed"]
         assert again["objective"] == first["objective"]
 
+    @pytest.mark.sampled(2)
     @pytest.mark.parametrize(
         ("options", "expected"),
         [
@@ -82,6 +83,7 @@ class TestFit:
         assert (found["stopped"], found["rounds"], found["gap"]) == ("all rounds done", 3, None)
         assert re.search(r"round 2: objective 0\.\d+, validation 0\.\d+, \d", result.stderr)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         "trees", [HistGradientBoostingClassifier(max_iter=3), RandomForestClassifier(3)]
     )
@@ -184,6 +186,7 @@ class TestOwners:
         dml.write_dataset(tmp_path / "b.zarr", X[["c", "d"]].iloc[order], None, ids=ids[order])
         return [tmp_path / "a.zarr", tmp_path / "b.zarr"]
 
+    @pytest.mark.slow
     def test_fit_evaluate_and_predict(self, data, owned, tmp_path):
         X, late, _, _, ids = data
         model, out = tmp_path / "m.zarr", tmp_path / "p.csv"
@@ -198,6 +201,7 @@ class TestOwners:
         assert frame["id"].tolist() == ids[:500].tolist()
         assert frame["prediction"].tolist() == expected.predict(X[:500]).tolist()
 
+    @pytest.mark.slow
     def test_ids_as_keyed_hashes(self, owned, tmp_path):
         (tmp_path / "key").write_bytes(b"secret\n")
         arguments = [*owned, "--key", tmp_path / "key", "--model", tmp_path / "m.zarr"]

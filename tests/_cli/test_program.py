@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 import dask
+import pytest
 from support.commands import assert_one_line, call, call_json
 
 import dask_dml as dml
@@ -38,6 +39,7 @@ def test_every_command_has_help():
         assert "--json" in text
 
 
+@pytest.mark.slow
 def test_a_whole_path_on_two_workers(stores, tmp_path):
     """A command that starts a cluster finds the same bits as without."""
     model = tmp_path / "m.zarr"
@@ -47,6 +49,7 @@ def test_a_whole_path_on_two_workers(stores, tmp_path):
     assert dml.load_model(model).coef_.tobytes() == coef.tobytes()
 
 
+@pytest.mark.slow
 def test_a_failure_is_one_line_and_status_1(tmp_path):
     done = run_dask("info", tmp_path / "none.zarr")
     assert (done.returncode, done.stdout) == (1, "")

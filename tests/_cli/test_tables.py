@@ -53,6 +53,7 @@ def files(tmp_path, orders):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["parquet", "csv"])
 def test_from_files_to_predictions(files, orders, kind):
     train, test, model = files / "train", files / "test", files / "returns.zarr"
@@ -115,6 +116,7 @@ def freight(tmp_path_factory):
     return folder / "model"
 
 
+@pytest.mark.slow
 def test_later_files_are_read_like_those_of_the_fit(freight, tmp_path):
     (path := tmp_path / "new.csv").write_text("km;kind;cost\n250.000;a;250.000\n950;b;950\n")
     call("predict", freight, path, "--keep", "km", "--out", tmp_path / "p.csv")
@@ -134,6 +136,7 @@ def test_a_mismatch_is_one_warning_or_an_error_without_a_file(freight, tmp_path)
     assert call(*line).stderr.count("'kind': only unseen") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_a_vectorizer_in_a_branch_follows_the_options_of_its_model(tmp_path):
     table = pd.DataFrame({"kind": ["a", "b"] * 50, "km": np.linspace(0.0, 1.0, 100)})
@@ -150,6 +153,7 @@ def test_a_vectorizer_in_a_branch_follows_the_options_of_its_model(tmp_path):
     assert "only unseen" in call(*line, "--on-mismatch", "warn").stderr
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
 def test_kept_columns_of_csv_files_stay_as_they_are_written(freight, tmp_path, suffix):
     kept = {
@@ -174,6 +178,7 @@ def test_kept_columns_of_csv_files_stay_as_they_are_written(freight, tmp_path, s
     assert scored[[*kept]].to_dict("list") == kept
 
 
+@pytest.mark.slow
 def test_kept_columns_of_parquet_files_keep_their_types_and_values(freight, tmp_path):
     kept = pa.table(
         {

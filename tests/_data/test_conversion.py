@@ -66,6 +66,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_all_containers_have_the_same_rule_for_numbers(holder, tmp_path):
     source = HOLDERS[holder](ODD)
@@ -97,6 +98,7 @@ def test_unknown_categories_of_dask_may_be_numbers():
     np.testing.assert_allclose(model.coef_, Ridge().fit(PLAIN[["level"]], COUNT).coef_)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lazy", [False, True])
 def test_columns_of_zeros_are_kept_sparse(lazy):
     streets = pd.get_dummies(pd.Series([f"street {c}" for c in COUNT]), sparse=True)
@@ -149,6 +151,7 @@ LABELS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", LABELS)
 @pytest.mark.parametrize("lazy", [False, True])
 def test_boolean_targets_stay_boolean(kind, lazy):
@@ -213,6 +216,7 @@ LAZY = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", LAZY)
 def test_arrays_in_stores_stay_lazy(kind, tmp_path):
     plain = PLAIN.to_numpy(float)
@@ -225,6 +229,7 @@ def test_arrays_in_stores_stay_lazy(kind, tmp_path):
     assert model.score(X, y) == pytest.approx(expected.score(plain, COUNT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store_rows", [in_hdf5, in_netcdf, in_memory_map])
 def test_arrays_in_files_are_read_in_pieces(store_rows, tmp_path):
     y = np.arange(400_000.0)
@@ -249,6 +254,7 @@ def shuffled(part, has_fewer=False):
     return pd.DataFrame({"x": x, "y": 3 * x, "weight": 1.0 + (x > 2)})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_fewer", [False, True])
 def test_rows_keep_their_targets_if_the_source_changes_with_each_computation(has_fewer):
     rows = dd.from_map(shuffled, range(3), has_fewer=has_fewer, meta=shuffled(0))
@@ -332,6 +338,7 @@ def test_a_dask_frame_with_numbered_columns_is_ingested():
 # -- scikit-learn's searches ---------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_scikit_learn_splits_every_kind_of_rows():
     X = PLAIN.astype(float)
     y = pd.Series(np.sin(COUNT) + COUNT, name="y")
@@ -354,6 +361,7 @@ def test_scikit_learn_splits_every_kind_of_rows():
     assert search.best_params_ == {"alpha": 0.1}
 
 
+@pytest.mark.slow
 def test_rows_of_a_dask_frame_keep_the_order_of_a_target_in_memory():
     frame = dd.from_pandas(PLAIN.astype(float), npartitions=4)
     rows = np.random.default_rng(0).permutation(N)[:37]
@@ -364,6 +372,7 @@ def test_rows_of_a_dask_frame_keep_the_order_of_a_target_in_memory():
     np.testing.assert_allclose(found, expected)
 
 
+@pytest.mark.slow
 def test_scorers_take_predictions_for_a_dask_frame():
     frame = dd.from_pandas(PLAIN.astype(float).assign(late=LATE), npartitions=4)
     X, y = frame[list(PLAIN)], frame["late"]

@@ -23,6 +23,7 @@ def same(dataset, X, y) -> None:
     np.testing.assert_array_equal(dataset.y.compute(), y)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("dtype", ["float32", "float64", ">f8", ">f4"])
 def test_round_trip_in_every_layout_keeps_values_and_dtype(tmp_path, flights, layout, dtype):
@@ -40,6 +41,7 @@ def test_round_trip_in_every_layout_keeps_values_and_dtype(tmp_path, flights, la
         assert (dataset.n_rows, dataset.n_columns) == (1_000, 7)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("y", "classes"),
     [
@@ -78,6 +80,7 @@ def test_a_frame_of_float32_stays_float32():
     assert write_dataset(MemoryStore(), frame, [1, 2, 3]).X.dtype == np.float32
 
 
+@pytest.mark.slow
 def test_dask_arrays_of_unknown_chunks_and_other_chunks(tmp_path, flights):
     X, y = flights
     lazy_X, lazy_y = da.from_array(X, chunks=(170, 4)), da.from_array(y, chunks=90)
@@ -108,6 +111,7 @@ def test_ids_and_weights_stand_beside_the_rows():
     assert bare.sample.sample_weight is None
 
 
+@pytest.mark.slow
 def test_the_sample_is_rows_of_the_data_whatever_the_blocks(flights):
     X, y = flights
     dataset = write_dataset(MemoryStore(), X, y, "hybrid", (100, 3), sample_rows=50, seed=3)
@@ -138,6 +142,7 @@ def test_arrays_are_deterministic_lazy_and_one_task_a_chunk(flights):
     assert len(dask.optimize(dataset.X)[0].__dask_graph__()) == 4
 
 
+@pytest.mark.slow
 def test_a_dataset_can_be_pickled_and_shown(tmp_path, flights):
     X, y = flights
     dataset = write_dataset(tmp_path / "d.zarr", X, y, target="late<b>")
@@ -172,6 +177,7 @@ def test_a_store_in_memory_is_filled_from_a_cluster(client, flights):
         same(dataset, X, y)
 
 
+@pytest.mark.sampled(25)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -39,6 +39,7 @@ VALUES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(VALUES, max_size=8))
 def test_a_list_and_a_series_of_objects_are_read_alike(values):
     column = pd.Series(values, dtype=object)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import dask
+import pytest
 
 from dask_dml._data.packing import FIRST_IMPORTED, call_packed, packed_function, packed_tasks
 from dask_dml._distributed.tasks import keep_value
@@ -44,6 +45,7 @@ sys.exit(len(failed))
 """
 
 
+@pytest.mark.slow
 def test_a_task_can_be_unpickled_while_another_thread_imports_the_package():
     command = [sys.executable, "-c", WORKER, packed_function(call_packed).hex(), *FIRST_IMPORTED]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)

@@ -39,6 +39,7 @@ def heard(recwarn):
     return take
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_partitions_are_counted_together(fitted, table, heard):
     lazy = fitted.transform(dd.from_pandas(table, npartitions=10))
@@ -61,6 +62,7 @@ def test_some_partitions_warn_when_the_table_is_dropped(fitted, table, heard):
     assert "6 of 300 rows" in message
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_a_search_warns_of_each_column_once(table, heard):
     model = make_pipeline(TableVectorizer(), LogisticRegression())

@@ -43,6 +43,7 @@ def test_a_filter_still_skips_files(folder):
     assert X.optimize().npartitions == y.optimize().npartitions == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shuffle",
     [
@@ -62,6 +63,7 @@ def test_parts_of_a_shuffled_frame_match_if_computed_separately(folder, shuffle)
     assert sorted([*y_train, *y_test]) == [*range(400)]
 
 
+@pytest.mark.slow
 def test_only_the_columns_in_use_are_read(folder, monkeypatch):
     read, columns = ArrowDatasetEngine.read_partition, set()
 
@@ -79,6 +81,7 @@ def test_only_the_columns_in_use_are_read(folder, monkeypatch):
     assert columns == {"a", "b", "y"}
 
 
+@pytest.mark.slow
 def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
     frame, keys = dd.read_parquet(folder), pd.DataFrame({"key": range(7)})
     merged = frame.merge(dd.from_pandas(keys, npartitions=3), on="key")
@@ -88,6 +91,7 @@ def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
         Ridge().fit(fixed[["a"]], fixed["y"].compute())
 
 
+@pytest.mark.slow
 def test_a_frame_with_known_categories_is_fitted(folder):
     frame = dd.read_parquet(folder).categorize(["key"])
     features = TableVectorizer().fit_transform(frame[["a", "key"]])

@@ -54,6 +54,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("form", FORMS)
 def test_sparse_blocks_are_stored_and_read_unchanged(tmp_path, rows, form, dtype):
@@ -76,6 +77,7 @@ def test_sparse_blocks_are_stored_and_read_unchanged(tmp_path, rows, form, dtype
     assert written.block_nbytes == tuple(np.add(expected, pointers).tolist())
 
 
+@pytest.mark.slow
 @given(
     n=st.integers(1, 40),
     p=st.integers(1, 8),
@@ -110,6 +112,7 @@ def test_the_sample_is_sparse(rows):
     np.testing.assert_array_equal(sample.y, y[sample.index])
 
 
+@pytest.mark.slow
 def test_the_size_of_blocks_counts_stored_values_only():
     X = scipy.sparse.csr_array((np.ones(40_000), (np.arange(40_000), np.zeros(40_000, int))))
     X.resize(40_000, 100_000)
@@ -147,6 +150,7 @@ def test_a_graph_with_changing_values_is_refused(tmp_path, rows):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["data", "indices", "indptr"])
 @pytest.mark.parametrize("damage", ["flipped", "lost"])
 def test_a_damaged_chunk_is_named(tmp_path, rows, name, damage):

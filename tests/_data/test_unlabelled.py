@@ -22,6 +22,7 @@ IDS = [f"row {i}" for i in range(9)]
 X = np.random.default_rng(0).normal(size=(9, 4))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("layout", "chunks"), [("horizontal", (4, -1)), ("vertical", (-1, 2)), ("hybrid", (4, 3))]
 )
@@ -44,6 +45,7 @@ def csv_of(folder):
     return folder / "rows.csv"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [csv_of, lambda _: FRAME, lambda _: dd.from_pandas(FRAME, npartitions=2)],

@@ -74,6 +74,7 @@ def test_a_fit_survives_every_kind_of_fault(kind):
     assert fit.n_falsely_evicted == 0
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("kind", ["kill", "hang", "slow", "memory", *sorted(PARTITIONS)])
 @pytest.mark.parametrize("n_hit", [3, 4])
 def test_a_fit_survives_a_fault_of_all_workers_or_all_but_one(kind, n_hit):
@@ -118,6 +119,7 @@ def test_a_poison_block_is_named_and_no_other():
         assert not fit.same_bits
 
 
+@pytest.mark.slow
 def test_without_a_worker_the_fit_waits_as_long_as_the_policy_says():
     # Both machines are switched off, and no other takes over.
     faults = [Fault("preempt", 1.0, 5.0, target) for target in range(2)]
@@ -132,6 +134,7 @@ def test_without_a_worker_the_fit_waits_as_long_as_the_policy_says():
 
 
 # In parts, so that several processes share the work.
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 1_000, 250))
 def test_fits_end_with_the_undisturbed_bits_under_a_thousand_schedules(first):
     fits = [simulate(seed, n_rounds=5) for seed in range(first, first + 250)]
@@ -143,13 +146,14 @@ def test_fits_end_with_the_undisturbed_bits_under_a_thousand_schedules(first):
     assert max(times) < 10.0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, 10_000, 2_500))
 def test_fits_end_with_the_undisturbed_bits_under_ten_thousand_schedules(first):
     check_many(simulate(seed) for seed in range(first, first + 2_500))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("n_workers", "n_blocks"), [(1, 3), (2, 1), (3, 16), (7, 40)])
 def test_clusters_and_data_of_other_sizes(n_workers, n_blocks):
     fits = [
@@ -161,13 +165,14 @@ def test_clusters_and_data_of_other_sizes(n_workers, n_blocks):
 # -- fleets without faults ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_workers_without_faults_are_suspected_at_times_and_not_evicted():
     n_suspected, evicted = watch_fleet(200.0)
     assert n_suspected > 20
     assert evicted == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_at_most_one_worker_in_ten_thousand_hours_is_evicted_wrongly():
     _, evicted = watch_fleet(30_000.0)

@@ -111,6 +111,7 @@ MODELS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
     model, target = MODELS[name]
@@ -138,6 +139,7 @@ def test_a_fit_goes_on_after_any_round_with_the_same_bits(name, tmp_path):
         assert event["cost_s"] > 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_logistic", [False, True])
 def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
     rng = np.random.default_rng(8)
@@ -153,6 +155,7 @@ def test_a_fit_with_few_of_many_columns_goes_on_too(is_logistic, tmp_path):
         assert_same_fit(model.fit(wide, target), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", ["lbfgs", "gd", "sgd"])
 def test_a_gradient_method_without_certificate_goes_on_too(solver, tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml.linear_model._solvers.auto._HESSIAN_COORDINATES", 0)
@@ -163,6 +166,7 @@ def test_a_gradient_method_without_certificate_goes_on_too(solver, tmp_path, mon
     assert_same_fit(model.fit(X, TWO), expected)
 
 
+@pytest.mark.slow
 def test_several_interruptions_of_one_fit(tmp_path):
     expected = LogisticRegression(solver="lbfgs", runtime=LOCAL).fit(X, THREE)
     model = LogisticRegression(solver="lbfgs", runtime=LOCAL, checkpoint=tmp_path)
@@ -177,6 +181,7 @@ def test_several_interruptions_of_one_fit(tmp_path):
     assert model.faults_["when"].dt.tz is not None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_sampled", [True, False])
 def test_a_sample_is_solved_only_once(is_sampled, tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml.linear_model._base.choose_sample_fraction", lambda *_: 0.5)
@@ -221,6 +226,7 @@ def test_a_fit_that_ran_out_of_iterations_says_so_again(tmp_path):
         assert model.fit(X, TWO).coef_.tobytes() == coef.tobytes()
 
 
+@pytest.mark.slow
 def test_a_warm_start_yields_to_a_checkpoint(tmp_path):
     warm = LogisticRegression(solver="lbfgs", warm_start=True, runtime=LOCAL)
     undisturbed = clone(warm).fit(X, TWO, WEIGHT).fit(X, TWO)
@@ -246,6 +252,7 @@ def begun(tmp_path):
     return arguments
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -278,6 +285,7 @@ def nudged(values):
     return out
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("data", "said"),
     [
@@ -394,6 +402,7 @@ def test_invalid_arguments_are_refused_at_construction(arguments, error, said):
 # -- what is kept ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_last_two_are_kept(tmp_path):
     (tmp_path / "notes.txt").write_text("mine")
     model = LogisticRegression(
@@ -432,6 +441,7 @@ def damage(path, how):
                 file.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", DAMAGES)
 def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path, how, caplog):
     expected = LogisticRegression(solver="lbfgs", runtime=LOCAL).fit(X, TWO)
@@ -465,6 +475,7 @@ def test_a_fit_starts_again_if_all_checkpoints_are_damaged(tmp_path):
     assert len(names(tmp_path)) == 2
 
 
+@pytest.mark.slow
 def test_checkpoints_under_a_url():
     url = f"memory://{uuid.uuid4().hex}/fit"
     expected = LogisticRegression(solver="lbfgs", runtime=LOCAL).fit(X, THREE)

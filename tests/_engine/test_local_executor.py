@@ -60,6 +60,7 @@ def by_hand(given, request=REQUEST):
     return surveys.value, sums.value
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     "memory_bytes", [None, 0, 4 * P * N], ids=["resident", "streamed", "half of each"]
 )

@@ -33,6 +33,7 @@ LOSSES = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     n=st.one_of(st.integers(0, 200), st.just(16_500)),  # several sub-blocks

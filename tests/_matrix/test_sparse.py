@@ -66,6 +66,7 @@ def assert_close(found, expected, size):
         np.testing.assert_allclose(found.gram, expected.gram, rtol=1e-11, atol=1e-12 * size)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     n=st.one_of(st.integers(0, 300), st.just(4200)),  # several sub-blocks

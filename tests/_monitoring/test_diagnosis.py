@@ -39,6 +39,7 @@ def diagnose(*settings):
     return fit(*settings).diagnose()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_planted_troubles_are_named_first(trouble):
@@ -47,6 +48,7 @@ def test_planted_troubles_are_named_first(trouble):
     assert str(found[0]).startswith(trouble)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_changes_that_come_too_late_are_named():
     descent = partial(SGDClassifier, "log_loss", max_iter=10, tol=None)
@@ -57,6 +59,7 @@ def test_changes_that_come_too_late_are_named():
     assert not any(diagnose(even, seed, descent, "async") for seed in range(20))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(20))
 def test_stochastic_steps_that_are_too_long_are_named(seed):
     X, y = np.eye(2)[[0, 1] * 500], [0, 1] * 500
@@ -83,5 +86,6 @@ def test_advice_names_only_ways_to_train_that_the_estimator_has():
     assert str(trees.diagnose()).endswith("which can be moved to other workers.")
 
 
+@pytest.mark.slow
 def test_fits_without_trouble_have_no_findings():
     assert not any(diagnose(Machines(spread=0.05, message_s=0.1), seed) for seed in range(20))

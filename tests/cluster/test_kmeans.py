@@ -36,6 +36,7 @@ def rows():
     return draw_groups(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_the_inertia_is_nearly_that_of_scikit_learns_best_start(seed):
     X = draw_groups(seed)
@@ -75,6 +76,7 @@ def test_centres_move_like_scikit_learns_from_the_same_start(rows):
     np.testing.assert_array_equal(found.predict(rows[:50]), expected.predict(rows[:50]))
 
 
+@pytest.mark.slow
 def test_all_kinds_of_rows_have_the_same_clusters(rows, tmp_path):
     expected = KMeans(12).fit(rows)
     frame = pd.DataFrame(rows, columns=[*"abcdef"])
@@ -116,6 +118,7 @@ def test_rows_may_be_fewer_than_clusters_if_some_are_equal():
     assert len(np.unique(found.labels_)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "form"), [*((last, np.asarray) for last in range(5)), (1, scipy.sparse.csr_array)]
 )
@@ -134,6 +137,7 @@ def test_an_interrupted_fit_goes_on_to_the_same_bits(last, form, tmp_path):
     assert "checkpoint-resumed" in set(found.faults_["kind"])
 
 
+@pytest.mark.slow
 def test_a_saved_model_predicts_the_same(rows, tmp_path):
     model = KMeans(12).fit(rows)
     model.save(tmp_path / "model.zarr")
@@ -159,6 +163,7 @@ def test_invalid_arguments_are_named(rows, arguments, error, said):
         KMeans(**arguments).fit(rows)
 
 
+@pytest.mark.slow
 def test_rows_that_cannot_be_clustered_are_named(rows):
     with pytest.raises(DataError, match="n_samples=5 should be >= n_clusters=8"):
         KMeans().fit(rows[:5])
@@ -170,6 +175,7 @@ def test_rows_that_cannot_be_clustered_are_named(rows):
         KMeans().fit(rows).fit(odd.fillna(0.0)).predict(odd)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("offset", [20240131.0, 1.7e18])
 @pytest.mark.parametrize("form", [np.asarray, scipy.sparse.csr_array])
 def test_a_constant_feature_far_from_zero_changes_nothing(form, offset):
@@ -188,6 +194,7 @@ def test_timestamps_are_clustered_by_their_seconds():
     assert adjusted_rand_score(group, KMeans(3).fit(X).labels_) == 1.0
 
 
+@pytest.mark.slow
 def test_sparse_rows_stay_sparse():
     rng = np.random.default_rng(0)
     topic = np.arange(300) % 2
@@ -216,6 +223,7 @@ def test_several_starts_from_given_centres_are_warned_of(rows):
         KMeans(2, init=rows[:2], n_init=3).fit(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_sums_of_parties_give_nearly_the_inertia_of_the_pooled_rows(seed, tmp_path):
     X, stores = draw_groups(seed), [tmp_path / "north", tmp_path / "south"]

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import dask
 import numpy as np
+import pytest
 
 from dask_dml.datasets import digits
 
@@ -18,6 +19,7 @@ def test_images_are_split_between_training_and_test():
     assert digits.load(seed=4).test_X.tobytes() != data.test_X.tobytes()
 
 
+@pytest.mark.slow
 def test_write_keeps_rows_and_names(tmp_path):
     train, test = digits.write(tmp_path)
     data = digits.load()

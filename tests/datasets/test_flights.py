@@ -30,6 +30,7 @@ def dates_of(table, index):
     return set(pd.to_datetime(rows[["year", "month", "day"]]).dt.strftime("%Y-%m-%d"))
 
 
+@pytest.mark.slow
 def test_every_row_that_was_read_is_used_or_accounted_for(data):
     report = data.report
     assert report.rows_read == 336_776
@@ -40,6 +41,7 @@ def test_every_row_that_was_read_is_used_or_accounted_for(data):
     assert len(data.test_X) == len(data.test_y) == report.rows_test
 
 
+@pytest.mark.slow
 def test_target_is_an_arrival_more_than_15_minutes_late(data, table):
     for X, y in ((data.train_X, data.train_y), (data.test_X, data.test_y)):
         assert X.index.equals(y.index)
@@ -55,6 +57,7 @@ def test_nothing_is_a_column_that_is_known_only_after_departure(data):
     }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_days_are_held_out_whole(data, table):
     train, test = dates_of(table, data.train_X.index), dates_of(table, data.test_X.index)
     assert train.isdisjoint(test)
@@ -63,6 +66,7 @@ def test_days_are_held_out_whole(data, table):
     assert len(test) == 73
 
 
+@pytest.mark.slow
 def test_the_seed_chooses_the_days():
     data, again, other = (flights.load(days=30, seed=seed) for seed in (0, 0, 1))
     pd.testing.assert_frame_equal(again.train_X, data.train_X)
@@ -75,6 +79,7 @@ def test_a_wind_that_cannot_be_is_rejected(data):
     assert max(data.train_X["wind_speed"].max(), data.test_X["wind_speed"].max()) < 50
 
 
+@pytest.mark.slow
 def test_written_files_have_the_tables_with_their_target(data, tmp_path):
     train, test, report = flights.write(tmp_path)
     assert report == data.report
@@ -93,6 +98,7 @@ def stores(tmp_path_factory):
     return flights.write_owners(tmp_path_factory.mktemp("owners"))
 
 
+@pytest.mark.slow
 def test_owners_know_their_flights(data, stores):
     datasets = [dml.open_dataset(path) for path in stores[0] + stores[1]]
     for owner, train, test in zip(flights.OWNERS, datasets[:3], datasets[3:], strict=True):
@@ -107,6 +113,7 @@ def test_a_plane_is_known_if_it_is_registered(data, table):
     np.testing.assert_array_equal(data.has_match["planes"], tails.isin(planes["tailnum"]))
 
 
+@pytest.mark.slow
 def test_the_joined_stores_of_owners_have_the_features_of_their_tables(data, stores):
     """Numbers are scaled by the owner's own training rows."""
     for paths, rows, y in zip(
@@ -133,6 +140,7 @@ def test_stores_of_owners_lie_by_split_and_name(stores):
     assert places == expected
 
 
+@pytest.mark.slow
 def test_the_first_days_alone(table):
     data = flights.load(days=5)
     days = dates_of(table, data.train_X.index) | dates_of(table, data.test_X.index)

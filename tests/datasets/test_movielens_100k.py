@@ -12,6 +12,7 @@ def data():
     return movielens_100k.load(seed=0)
 
 
+@pytest.mark.slow
 def test_every_rating_is_used_once(data):
     assert data.report.rows_read == 100_004
     assert data.train_X.shape[0] + data.test_X.shape[0] == 100_004
@@ -39,11 +40,13 @@ def test_a_film_with_a_column_has_enough_ratings_to_learn_from(data):
     assert data.train_X[:, np.flatnonzero(films)].sum(axis=0).min() >= movielens_100k.MIN_RATINGS
 
 
+@pytest.mark.slow
 def test_the_seed_chooses_the_split(data):
     other = movielens_100k.load(seed=1)
     assert not other.test_y.index.equals(data.test_y.index)
 
 
+@pytest.mark.slow
 def test_write_draws_the_same_split_and_keeps_rows_and_names(data, tmp_path):
     train, test, report = movielens_100k.write(tmp_path)
     assert report == data.report

@@ -10,6 +10,7 @@ from dask_dml.datasets.orders import encoded_orders, orders
 from dask_dml.linear_model import GammaRegressor, LogisticRegression, PoissonRegressor
 
 
+@pytest.mark.slow
 def test_rows_do_not_depend_on_the_chunks():
     whole, cut = (orders(25_000, chunk_rows=n).compute() for n in (25_000, 7_001))
     pd.testing.assert_frame_equal(whole.reset_index(drop=True), cut.reset_index(drop=True))
@@ -48,6 +49,7 @@ def test_the_encoded_table_has_numbers_and_codes():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "target"),
     [

@@ -33,6 +33,7 @@ def values(pair, scheduler="sync"):
     return dask.compute(*pair, scheduler=scheduler)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", [*MAKERS, "tabular"])
 def test_a_row_does_not_depend_on_chunks_threads_or_rows_behind_it(name):
     make = MAKERS.get(name, synthetic.tabular)
@@ -79,6 +80,7 @@ def test_higgs_like_is_as_hard_as_higgs_for_a_linear_classifier():
             assert column.min() > 0 or name == "missing_energy_phi"
 
 
+@pytest.mark.slow
 def test_tabular_is_a_problem_for_trees_with_categories():
     X, y = values(synthetic.tabular(20_000))
     assert X.shape[1] == 28

@@ -30,6 +30,7 @@ def make_shops(n_rows=3000, n_levels=40, seed=0):
     return frame, (score + rng.logistic(size=n_rows) > 0.0).astype(int)
 
 
+@pytest.mark.slow
 def test_categories_are_as_good_as_scikit_learns():
     (X, y), (other, other_y) = make_shops(seed=0), make_shops(seed=1)
     ours = HistGradientBoostingClassifier(max_iter=30).fit(X, y)
@@ -46,6 +47,7 @@ def shops():
     return X, y, model.predict_proba(X)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "convert",
     [
@@ -71,6 +73,7 @@ def test_all_frames_give_the_same_trees(shops, convert):
     np.testing.assert_array_equal(np.asarray(model.predict_proba(given)), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", [["shop"], [1], [False, True]])
 def test_columns_may_be_chosen_by_name_number_or_mask(shops, chosen):
     X, y, expected = shops
@@ -103,6 +106,7 @@ def test_new_levels_count_as_missing(shops):
     assert model.predict_proba(X).std() > 1.1 * model.predict_proba(new).std()
 
 
+@pytest.mark.slow
 def test_a_column_may_have_thousands_of_levels():
     rng = np.random.default_rng(0)
     shop = rng.integers(0, 2000, 100_000)
@@ -139,6 +143,7 @@ def test_columns_are_those_of_the_fit(shops):
         HistGradientBoostingClassifier(categorical_features=["country"]).fit(X, y)
 
 
+@pytest.mark.slow
 def test_odd_columns_do_no_harm():
     rng = np.random.default_rng(0)
     x = rng.normal(size=2000)
@@ -158,6 +163,7 @@ def test_odd_columns_do_no_harm():
     assert ours.score(X, y) > theirs.score(plain, y) - 2e-3
 
 
+@pytest.mark.slow
 def test_sparse_rows_give_the_trees_of_dense_ones():
     X = scipy.sparse.random_array(
         (2000, 5), density=0.3, rng=np.random.default_rng(0), format="csr"
@@ -179,6 +185,7 @@ def stored_shops(tmp_path):
     return table.astype({"shop": "category"}), dataset
 
 
+@pytest.mark.slow
 def test_categories_of_a_dataset_are_sets_of_levels(stored_shops, tmp_path):
     table, dataset = stored_shops
     X, y = table[["x", "shop"]], table["y"]

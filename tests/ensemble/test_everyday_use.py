@@ -60,6 +60,7 @@ def rows(request, table, tmp_path):
     return X, y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", KINDS, indirect=True)
 def test_trees_score_search_and_cross_validate_all_kinds_of_rows(rows, table):
     expected = make_trees().fit(*table)
@@ -71,6 +72,7 @@ def test_trees_score_search_and_cross_validate_all_kinds_of_rows(rows, table):
     assert search.best_params_ == {"learning_rate": 0.3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", ["pandas", "dask frame", "dataset"], indirect=True)
 def test_each_row_is_predicted_by_trees_that_have_not_seen_it(rows, table):
     given = {"cv": KFold(3, shuffle=True, random_state=0), "method": "predict_proba"}
@@ -83,6 +85,7 @@ def test_cross_val_predict_needs_each_row_in_one_test_set(table):
         cross_val_predict(make_trees(), *table, cv=sklearn.model_selection.ShuffleSplit(2))
 
 
+@pytest.mark.slow
 def test_raw_tables_are_split_and_searched_in_a_pipeline(table):
     X, y = table
     kind = pd.Series(np.where(X["c"] > 0, "new", "old"), dtype="category")

@@ -68,6 +68,7 @@ def test_shap_values_follow_their_definition(fitted):
             assert values[column] == pytest.approx(expected, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_shap_values_and_the_expected_value_add_up_to_the_score(n_classes):
     # Paths through many columns need more points than a CPU computes at once.
@@ -91,6 +92,7 @@ def test_importances_name_the_columns_that_matter(fitted):
     assert found[4] < 0.02 < found[:4].min()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [np.asarray, pd.DataFrame])
 def test_scikit_learn_explains_the_model(fitted, form):
     model, X, y = fitted

@@ -39,6 +39,7 @@ def odd_rows(X, model):
     return np.concatenate([X, others])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "poisson"])
 @pytest.mark.parametrize("categories", [None, [1]])
 def test_onnx_gives_the_same_predictions(tmp_path, rows, loss, categories):
@@ -51,6 +52,7 @@ def test_onnx_gives_the_same_predictions(tmp_path, rows, loss, categories):
     np.testing.assert_allclose(found, model.predict(X), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [[False, True], ["a", "b", "c"]])
 def test_onnx_gives_the_same_classes(tmp_path, rows, classes):
     X, score = rows

@@ -47,6 +47,7 @@ def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
     assert sums[0, 2, 0] == n_rows
 
 
+@pytest.mark.slow
 def test_one_absurd_target_does_not_spoil_the_other_rows():
     y = Y[:2_000].copy()
     y[7] = 1e8

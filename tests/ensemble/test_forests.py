@@ -31,6 +31,7 @@ def get_bits(model):
     return [each.tobytes() for each in vars(trees).values()] + [model.oob_score_]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_classes", [2, 4])
 def test_classifier_is_as_good_as_scikit_learns(n_classes):
     (X, y), (other_X, other_y) = (draw_rows(2_000, seed, n_classes) for seed in (0, 1))
@@ -46,6 +47,7 @@ def test_classifier_is_as_good_as_scikit_learns(n_classes):
     assert ours.oob_score_ == pytest.approx(theirs.oob_score_, abs=0.02)
 
 
+@pytest.mark.slow
 def test_regressor_is_as_good_as_scikit_learns():
     (X, y), (other_X, other_y) = (draw_rows(2_000, seed) for seed in (0, 1))
     settings = {"n_estimators": 20, "max_leaf_nodes": 63}
@@ -76,6 +78,7 @@ def test_forest_does_not_depend_on_blocks_and_lost_rows(monkeypatch):
     assert found[-1] == pytest.approx(expected[-1], rel=1e-12)
 
 
+@pytest.mark.slow
 def test_warm_start_adds_the_trees_of_a_larger_forest():
     X, y = draw_rows(500, 0, 3)
     expected = RandomForestClassifier(8).fit(X, y)
@@ -86,6 +89,7 @@ def test_warm_start_adds_the_trees_of_a_larger_forest():
         model.set_params(n_estimators=2).fit(X, y)
 
 
+@pytest.mark.slow
 def test_siblings_draw_columns_apart_from_each_other():
     X, y = draw_rows(200, 0)
     settings = {"max_leaf_nodes": 4, "max_depth": 2, "max_features": 1, "bootstrap": False}
@@ -113,6 +117,7 @@ def test_a_tree_of_all_rows_learns_them_by_heart():
     assert np.isnan(model.oob_score_)
 
 
+@pytest.mark.slow
 def test_rows_without_weight_change_nothing():
     X, y = draw_rows(600, 0)
     weight = np.repeat([1.0, 0.0], 300)
@@ -162,6 +167,7 @@ def test_wrong_arguments_are_named(arguments, message):
         RandomForestRegressor(**arguments).fit([[1.0]], [1.0])
 
 
+@pytest.mark.slow
 def test_the_out_of_bag_score_does_not_depend_on_the_mean_of_the_target():
     X = np.random.default_rng(0).normal(size=(1_000, 3))
     near, far = (RandomForestRegressor(10).fit(X, X[:, 0] + mean).oob_score_ for mean in (0, 1.7e9))

@@ -21,6 +21,7 @@ def draw_rows(n_rows, seed):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_classifier_is_as_good_as_scikit_learns(n_classes):
     (X, score), (other_X, other_score) = (draw_rows(4_000, seed) for seed in (0, 1))
@@ -33,6 +34,7 @@ def test_classifier_is_as_good_as_scikit_learns(n_classes):
     assert reached < 1.03 * loss
 
 
+@pytest.mark.slow
 def test_regressor_is_as_good_as_scikit_learns():
     (X, y), (other_X, other_y) = (draw_rows(4_000, seed) for seed in (0, 1))
     ours = HistGradientBoostingRegressor(max_iter=50).fit(X, y)
@@ -41,6 +43,7 @@ def test_regressor_is_as_good_as_scikit_learns():
     assert reached < 1.03 * loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [0.5, 0.9])
 def test_quantiles_are_as_good_as_scikit_learns(level):
     (X, y), (other_X, other_y) = (draw_rows(4_000, seed) for seed in (0, 1))
@@ -70,6 +73,7 @@ def test_a_leaf_predicts_the_median_of_its_rows_whatever_the_blocks():
     assert model.fit(*lazy).predict([[0.0], [1.0], [2.0]]).tobytes() == found.tobytes()
 
 
+@pytest.mark.slow
 def test_class_weights_are_weights_of_rows():
     X, score = draw_rows(1_000, 0)
     y = np.array(["no", "yes"])[(score > 1.5).astype(int)]
@@ -81,6 +85,7 @@ def test_class_weights_are_weights_of_rows():
     assert np.mean(balanced.predict(X) == "yes") > np.mean(plain.predict(X) == "yes") - 0.2
 
 
+@pytest.mark.slow
 def test_rows_without_weight_teach_nothing():
     X, y = [[1, 0], [1, 0], [1, 0], [0, 1], [0, 1]], [0, 0, 1, 0, 0]
     for kind in (HistGradientBoostingClassifier, HistGradientBoostingRegressor):
@@ -88,6 +93,7 @@ def test_rows_without_weight_teach_nothing():
         assert model.predict([[1, 0]])[0] > 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
 @pytest.mark.parametrize("constraints", [[1, 0, -1], {"c": -1, "a": 1}])
 def test_predictions_follow_monotonic_constraints(loss, constraints):
@@ -104,6 +110,7 @@ def test_predictions_follow_monotonic_constraints(loss, constraints):
         assert steps.any()
 
 
+@pytest.mark.slow
 def test_columns_of_different_groups_do_not_act_together():
     X = np.random.default_rng(0).random((800, 3))
     y = X[:, 0] + X[:, 1] + 5.0 * X[:, 0] * X[:, 1] + X[:, 2]
@@ -118,6 +125,7 @@ def test_columns_of_different_groups_do_not_act_together():
     assert interaction(interaction_cst="pairwise") > 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
 def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
     X, y = draw_rows(1_000, 0)
@@ -132,6 +140,7 @@ def test_a_warm_start_ends_with_the_bits_of_one_fit(loss):
         model.set_params(max_iter=5).fit(X, y)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_rows_beside_x_stop_the_fit_and_grow_no_trees(is_lazy):
     X, score = draw_rows(1_000, 0)
@@ -158,6 +167,7 @@ def test_scores_are_empty_without_early_stopping():
     assert model.train_score_[-1] == pytest.approx(expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_stages_are_the_predictions_of_shorter_fits(n_classes):
     X, score = draw_rows(300, 0)

@@ -35,6 +35,7 @@ def fit_in_blocks(model, y, rows):
     return model.set_params(runtime=dml.Runtime(client="local")).fit(*lazy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "y"),
     [(HistGradientBoostingClassifier, CLASS), (HistGradientBoostingRegressor, NUMBER)],
@@ -47,6 +48,7 @@ def test_trees_do_not_depend_on_the_sizes_of_blocks(kind, y):
         np.testing.assert_allclose(found.validation_score_, expected.validation_score_, 1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [(20_000, 2), (2_500, 3)], ids=["vertical", "hybrid"])
 def test_trees_do_not_depend_on_the_layout_of_a_dataset(tmp_path, chunks):
     expected = HistGradientBoostingClassifier(**SETTINGS).fit(X, CLASS)
@@ -119,6 +121,7 @@ def interrupt(model, last, *data):
     return model.set_params(callbacks=[])
 
 
+@pytest.mark.slow
 def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
     settings = SETTINGS | {"max_iter": 60, "n_iter_no_change": 3, "learning_rate": 0.2}
     expected = HistGradientBoostingClassifier(**settings).fit(X, CLASS, WEIGHT)
@@ -133,6 +136,7 @@ def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
     assert len(found.history_) == len(expected.history_)
 
 
+@pytest.mark.slow
 def test_an_interrupted_forest_goes_on_to_the_same_trees(tmp_path, monkeypatch):
     # Two trees of each class grow at a time.
     monkeypatch.setattr(forests, "_GROWING_BYTES", 4e6)
@@ -145,6 +149,7 @@ def test_an_interrupted_forest_goes_on_to_the_same_trees(tmp_path, monkeypatch):
     assert found.oob_score_ == expected.oob_score_
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_fit_is_refused(tmp_path):
     model = interrupt(HistGradientBoostingClassifier(**SETTINGS, checkpoint=tmp_path), 2, X, CLASS)
     order = np.random.default_rng(1).permutation(len(X))

@@ -19,6 +19,7 @@ def rows():
     return X, X[:, 0] + (X[:, 3] % 2)
 
 
+@pytest.mark.slow
 def test_a_loaded_model_predicts_and_explains_as_before(tmp_path, rows):
     X, y = rows
     y = np.array(["low", "middle", "high"])[np.digitize(y, [0, 1])]

@@ -54,6 +54,7 @@ def walk(ensemble, row):
     return score
 
 
+@pytest.mark.slow
 def test_predictions_are_those_of_a_walk_from_node_to_node(ensemble):
     X, _ = draw_rows(1_100, 1)
     X[:3, 2:] = [[-1.0, np.nan], [3.5, 1e9], [np.inf, -np.inf]]  # unknown categories

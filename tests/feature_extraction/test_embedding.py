@@ -14,6 +14,7 @@ import pandas as pd
 import polars as pl
 import pytest
 from sklearn.pipeline import make_pipeline
+from support.requirements import skip_unless_in_ci
 
 import dask_dml as dml
 from dask_dml.compose import make_column_transformer
@@ -38,7 +39,7 @@ def folder():
         wanted = ["*.json", "onnx/model.onnx"]
         return Path(huggingface_hub.snapshot_download(TextEmbedder().model, allow_patterns=wanted))
     except OSError as error:
-        pytest.skip(f"the model hub is away: {error}")
+        skip_unless_in_ci(f"the model hub is unreachable: {error}")
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +47,7 @@ def vectors(folder):
     return TextEmbedder().fit_transform(TEXTS)
 
 
+@pytest.mark.slow
 def test_similarities_are_those_that_the_model_is_known_for(vectors):
     assert vectors.dtype == np.float32
     # From the example of the hub's documentation for sentence-transformers/all-MiniLM-L6-v2.
@@ -53,6 +55,7 @@ def test_similarities_are_those_that_the_model_is_known_for(vectors):
     np.testing.assert_allclose(np.linalg.norm(vectors, axis=1), 1.0, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_neighbours_in_a_batch_and_containers_change_nothing(vectors):
     embedder = TextEmbedder().fit(TEXTS)
     series = pd.Series(TEXTS, index=range(10, 16), name="review")
@@ -88,6 +91,7 @@ def test_missing_text_is_zero_and_other_values_are_refused(vectors):
         embedder.transform(dd.from_pandas(pd.DataFrame({"price": [3.5]}), npartitions=1))
 
 
+@pytest.mark.slow
 def test_a_pipeline_learns_from_a_model_in_a_folder_and_is_saved(folder, tmp_path):
     texts = ["I loved it", "What a joy", "Terrible", "I hated every minute"] * 3
     frame = pd.DataFrame({"text": texts, "good": [1, 1, 0, 0] * 3})
@@ -119,6 +123,7 @@ def test_a_model_that_is_not_there_is_an_error_that_says_what_to_do(tmp_path, mo
         TextEmbedder().fit(TEXTS)
 
 
+@pytest.mark.slow
 def test_embeddings_stand_beside_other_columns(vectors, tmp_path):
     table = pd.DataFrame({"review": TEXTS, "stars": np.arange(6.0)})
     frame = dd.from_pandas(table, npartitions=2)

@@ -72,6 +72,7 @@ def assert_same(found, expected):
     np.testing.assert_allclose(found.toarray(), expected.toarray(), rtol=1e-14)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", containers([""]))
 def test_every_container_has_scikit_learns_features(reviews, name):
     texts = reviews["text"].tolist()
@@ -86,6 +87,7 @@ def test_every_container_has_scikit_learns_features(reviews, name):
         assert_same(ours.transform(X), expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -145,6 +147,7 @@ def test_lengths_of_chunks_are_known_where_text_tells_them(reviews):
     assert CountVectorizer().fit_transform(lazy).chunks[0] == (60,) * 5
 
 
+@pytest.mark.slow
 def test_a_pipeline_learns_from_raw_text_and_is_saved(reviews, tmp_path):
     lazy = dd.from_pandas(reviews, npartitions=4)
     local = make_pipeline(TfidfVectorizer(), LogisticRegression())

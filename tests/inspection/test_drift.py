@@ -51,6 +51,7 @@ def test_all_statistics_follow_their_definitions(old, new):
     assert table["verdict"].tolist() == ["large", "moderate", "none"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("shift", "verdict"), [(0.1, "none"), (0.25, "small"), (0.6, "large"), (1.0, "large")]
 )
@@ -132,6 +133,7 @@ class TestTarget:
         X = np.zeros((len(y), 1))
         return dml.write_dataset(path, X, y, chunks=500, **options)
 
+    @pytest.mark.slow
     def test_shares_of_classes(self, tmp_path):
         old = self.write(tmp_path / "a.zarr", np.repeat(["a", "b", "c"], [800, 150, 50]))
         new = self.write(tmp_path / "b.zarr", np.repeat(["a", "b", "d"], [810, 40, 150]))
@@ -143,6 +145,7 @@ class TestTarget:
         assert table["verdict"].tolist() == ["moderate", "small", "small", "none"]
         assert dml.compare(new, new).target["verdict"].unique().tolist() == ["none"]
 
+    @pytest.mark.slow
     def test_numbers(self, tmp_path):
         y = np.random.default_rng(4).normal(size=2_000)
         old = self.write(tmp_path / "a.zarr", y, target="delay")
@@ -152,6 +155,7 @@ class TestTarget:
         assert table["mean_difference"]["delay"] == pytest.approx(1.0 / y.std(ddof=1))
         assert table["verdict"].tolist() == ["large"]
 
+    @pytest.mark.slow
     def test_labels_are_not_compared_with_numbers(self, tmp_path):
         labels = self.write(tmp_path / "a.zarr", np.repeat(["a", "b"], 500))
         numbers = self.write(tmp_path / "b.zarr", np.linspace(0, 1, 1_000))

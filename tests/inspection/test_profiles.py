@@ -70,6 +70,7 @@ def assert_rows(found: pd.DataFrame, X: pd.DataFrame, exact: bool = True) -> Non
                 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_columns_and_blocks_of_every_layout_have_the_statistics_of_pandas(tmp_path, frame, layout):
     y = np.where(np.arange(N_ROWS) % 3 == 0, "late", "on time")
@@ -91,6 +92,7 @@ def test_columns_and_blocks_of_every_layout_have_the_statistics_of_pandas(tmp_pa
     pd.testing.assert_frame_equal(dml.profile(str(store)).blocks, found.blocks)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "given",
     [
@@ -115,6 +117,7 @@ def test_arrays_and_frames_are_profiled_too(frame, given):
     assert found.target is None
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("dtype", ["float32", "int8", "uint16", "int64", "bool", ">f4"])
 def test_all_number_types_are_taken(dtype):
     X = np.random.default_rng(1).integers(0, 2, size=(500, 2)).astype(dtype)
@@ -137,6 +140,7 @@ def test_a_numeric_target_has_the_statistics_of_a_column(tmp_path, frame):
         assert_rows(row, pd.DataFrame({"delay": part}), exact=key != "all")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "labels", [np.array([False, True]), np.array([3, 7, -1]), np.array(["a", "b & c"])]
 )
@@ -181,6 +185,7 @@ def test_sparse_datasets_are_profiled(tmp_path):
     assert_rows(found.blocks.loc[4], dense[800:])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_chunk_is_read_once(frame, layout):
     read = []
@@ -275,6 +280,7 @@ class TestOutliers:
         rows[1_800] = 9.0
         assert self.found(rows[:1_801], chunks=200).empty
 
+    @pytest.mark.slow
     def test_large_but_insignificant_effects_are_not_listed(self):
         rng = np.random.default_rng(7)
         X = rng.normal(size=(1_000 * 12, 1))
@@ -381,6 +387,7 @@ def test_block_statistics_do_not_depend_on_the_number_of_threads(frame):
     pd.testing.assert_frame_equal(dml.profile(X).blocks, alone.blocks, check_exact=True)
 
 
+@pytest.mark.slow
 def test_workers_do_not_import_pandas():
     # Dask itself imports xarray where it is installed, and with it pandas.
     code = "import sys; sys.modules['xarray'] = None; import dask_dml._data.block_statistics; "

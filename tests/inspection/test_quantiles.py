@@ -28,6 +28,7 @@ def test_quantiles_of_few_rows_are_exact(dtype):
     assert rank_errors(X, 7_000).max() < 1.01 / len(X)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["random", "ascending"])
 def test_quantiles_of_a_sample_keep_the_bound_on_rank_errors(order):
     X = np.random.default_rng(3).normal(size=(2**19, 8)).astype(np.float32)

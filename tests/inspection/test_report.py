@@ -73,6 +73,7 @@ def report(tmp_path):
     return write
 
 
+@pytest.mark.slow
 def test_it_says_how_good_the_model_is_beside_a_constant(model, table, report, tmp_path):
     results = report(model, table, table["late"])["results"]
     metrics = {name: (own, constant) for name, _, own, constant in results["metrics"]}
@@ -86,6 +87,7 @@ def test_it_says_how_good_the_model_is_beside_a_constant(model, table, report, t
     assert sentence in results["summary"]
 
 
+@pytest.mark.slow
 def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, table, report):
     drivers = report(model, table, table["late"])["results"]["drivers"]
     assert [name for name, _, _ in drivers["importances"][:2]] == ["km", "country"]
@@ -111,6 +113,7 @@ def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
     assert km["errors"][nearest][0] == pytest.approx(1.0 / N**0.5, rel=0.5)
 
 
+@pytest.mark.slow
 def test_fits_on_a_sample_tell_the_same_errors_as_the_covariance(table, report):
     X, y, errors = table[["km"]], table["late"], []
     for C in (np.inf, 1e6):
@@ -119,6 +122,7 @@ def test_fits_on_a_sample_tell_the_same_errors_as_the_covariance(table, report):
     assert errors[1] == pytest.approx(errors[0], rel=0.6)
 
 
+@pytest.mark.slow
 def test_trees_have_shap_values_by_column_of_the_table(table, report):
     X, y = table[["ordered", "km", "country"]], table["km"] * (table["country"] == "FR")
     trees = HistGradientBoostingRegressor(max_iter=10)
@@ -130,6 +134,7 @@ def test_trees_have_shap_values_by_column_of_the_table(table, report):
     assert len(results["errors"]["curve"]) == 20
 
 
+@pytest.mark.slow
 def test_groups_and_periods_count_all_rows(model, table, report):
     wrong = table.assign(late=table["late"].where(table["country"] != "DE", 1))
     results = report(model, wrong, wrong["late"])["results"]
@@ -141,6 +146,7 @@ def test_groups_and_periods_count_all_rows(model, table, report):
     assert sum(results["times"]["rows"]) == N
 
 
+@pytest.mark.slow
 def test_thresholds_count_all_rows(model, table, report):
     found = report(model, table, table["late"])["results"]["thresholds"]
     probability = model.predict_proba(table)[:, 1]
@@ -149,6 +155,7 @@ def test_thresholds_count_all_rows(model, table, report):
         assert hits == (table["late"][probability >= at]).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dask", "polars", "files", "lists", "dataset"])
 def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
     X, y = table[["km", "noise"]].to_numpy(), table["late"].to_numpy()
@@ -175,6 +182,7 @@ def test_rows_may_be_of_any_kind(kind, model, table, report, tmp_path):
     assert results["groups"]["columns"] == ([] if kind in ("lists", "dataset") else ["country"])
 
 
+@pytest.mark.slow
 def test_pipelines_of_scikit_learn_have_reports(table, report):
     encode = make_column_transformer((OneHotEncoder(), ["country"]), remainder="passthrough")
     X, y = table[["km", "country"]], table["late"]
@@ -216,6 +224,7 @@ def test_a_folder_that_is_not_there_is_named_before_work(model, tmp_path):
         dml.write_report(model, tmp_path / "new" / "report.html")
 
 
+@pytest.mark.slow
 def test_a_loaded_model_has_no_history_and_a_report_all_the_same(model, table, tmp_path):
     dml.save(model, tmp_path / "model.zarr")
     loaded = dml.load_model(tmp_path / "model.zarr")
@@ -238,6 +247,7 @@ def test_constant_predictions_have_a_report(table, report):
     assert error == pytest.approx(0.0, abs=1e-9)
 
 
+@pytest.mark.slow
 def test_rows_without_a_target_do_not_count(model, table, report):
     y = table["late"].astype(float).where(table.index >= 10)
     results = report(model, table, y)["results"]
@@ -259,6 +269,7 @@ def test_text_alone_has_a_report(table, report):
     assert [each["column"] for each in drivers["effects"]] == ["text"]
 
 
+@pytest.mark.slow
 def test_categories_of_a_dataset_are_one_column(table, report, tmp_path):
     table[["km", "country", "late"]].to_csv(tmp_path / "orders.csv", index=False)
     store = tmp_path / "orders.zarr"
@@ -268,6 +279,7 @@ def test_categories_of_a_dataset_are_one_column(table, report, tmp_path):
     assert results["groups"]["columns"] == ["country"]
 
 
+@pytest.mark.slow
 def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
     X, y = table[["km"]], table["country"]
     model = LogisticRegression().fit(X[y != "FR"], y[y != "FR"])
@@ -279,6 +291,7 @@ def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
         report(model, X, table["late"])
 
 
+@pytest.mark.slow
 def test_a_model_that_is_worse_than_a_constant_is_called_so(model, table, report):
     assert not report(model, table, table["late"])["results"]["is_worse"]
     assert report(model, table, 1 - table["late"])["results"]["is_worse"]

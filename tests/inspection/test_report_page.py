@@ -53,6 +53,7 @@ def reports(table, tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "trees", "numbers", "bare"])
 def test_all_fits_on_narrow_and_wide_screens(reports, name):
     with open_page() as page:
@@ -65,6 +66,7 @@ def test_all_fits_on_narrow_and_wide_screens(reports, name):
             assert page.evaluate(FAULTS) == []
 
 
+@pytest.mark.slow
 def test_costs_choose_the_threshold(reports):
     with open_page() as page:
         page.goto((reports / "linear.html").as_uri())
@@ -76,6 +78,7 @@ def test_costs_choose_the_threshold(reports):
         assert thresholds[1] < thresholds[0]
 
 
+@pytest.mark.slow
 def test_folded_parts_are_printed(reports):
     with open_page() as page:
         page.goto((reports / "linear.html").as_uri())
@@ -87,6 +90,7 @@ def test_folded_parts_are_printed(reports):
         assert not solver.is_visible()
 
 
+@pytest.mark.slow
 def test_the_page_tells_what_its_figures_leave_out(tmp_path):
     X = np.random.default_rng(0).normal(size=(200, 52))
     y, path = X.sum(axis=1), tmp_path / "wide.html"

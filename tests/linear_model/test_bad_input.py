@@ -45,6 +45,7 @@ def scores_of(model, X):
     return model.decision_function(X) if hasattr(model, "decision_function") else model.predict(X)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", FREE)
 def test_collinear_and_constant_columns_change_no_prediction(name):
     X, y, _ = make_data(MODELS[name].target)
@@ -54,6 +55,7 @@ def test_collinear_and_constant_columns_change_no_prediction(name):
     assert np.abs(model.coef_).max() <= 2.0 * np.abs(expected.coef_).max()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", FREE)
 def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
     X, y, _ = make_data(MODELS[name].target, p=3)
@@ -64,6 +66,7 @@ def test_scales_from_the_smallest_to_the_largest_change_nothing(name):
     assert model.gap_ <= 1e-8
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", PENALISED)
 @pytest.mark.parametrize("kind", ["collinear", "badly scaled", "far from zero", "wide"])
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
@@ -90,6 +93,7 @@ def test_with_a_penalty_difficult_columns_have_a_certified_optimum(name, kind):
     assert model.evaluate(ours, X, y) <= least * (1.0 + 1e-7)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", [name for name in MODELS if "folds" not in name])
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_rows_without_weight_and_empty_blocks_are_as_if_they_were_not_there(name):
@@ -105,6 +109,7 @@ def test_rows_without_weight_and_empty_blocks_are_as_if_they_were_not_there(name
     np.testing.assert_allclose(model.intercept_, expected.intercept_, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -128,6 +133,7 @@ def test_fits_of_thousands_of_columns_and_few_rows_match_scikit_learn(ours, thei
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=1e-4 * scale)
 
 
+@pytest.mark.slow
 def test_a_gap_above_the_tolerance_gives_a_warning():
     rng = np.random.default_rng(11)
     X = rng.normal(size=(60, 1500)) * 10.0 ** np.linspace(-8.0, 8.0, 1500)
@@ -187,6 +193,7 @@ SEPARABLE = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", SEPARABLE)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 def test_separable_classes_without_a_penalty_give_a_warning(kind, fit_intercept):
@@ -197,6 +204,7 @@ def test_separable_classes_without_a_penalty_give_a_warning(kind, fit_intercept)
     assert LogisticRegression(1e3, fit_intercept=fit_intercept).fit(X, y).gap_ <= 1e-8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("solver", "max_iter"), [("lbfgs", 100), ("gd", 100), ("sgd", 30)])
 def test_every_solver_warns_of_separable_classes(solver, max_iter):
     X, y = separable("two classes")
@@ -223,6 +231,7 @@ def test_nearly_separable_classes_give_no_such_warning(n_wrong, max_iter):
     assert not any("separable" in str(warning.message) for warning in caught)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("model", [PoissonRegressor(), TweedieRegressor(power=1.5)])
 def test_counts_that_are_zero_wherever_a_column_is_not_are_said(model):
     X, y, _ = make_data("counts")
@@ -258,6 +267,7 @@ def test_targets_whose_squares_overflow_are_refused(name):
         without_penalty(name).fit(da.from_array(X, chunks=(90, -1)), da.from_array(1e200 * y, 90))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", [name for name in FREE if "logistic" not in name])
 def test_numbers_in_text_are_targets_as_others(name):
     X, y, _ = make_data(MODELS[name].target)

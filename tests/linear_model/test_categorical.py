@@ -125,6 +125,7 @@ def ingested(source, store, target, frame, **options):
     return dml.ingest(source, store, target, drop=others, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "target"),
     [
@@ -152,6 +153,7 @@ def test_coefficients_equal_those_of_indicators(frame, tmp_path, model, target):
     assert list(model.feature_names_in_) == NAMES
 
 
+@pytest.mark.slow
 def test_fits_and_predictions_never_expand_the_indicators(frame, tmp_path, monkeypatch):
     dataset = ingested(pl.from_pandas(frame), tmp_path / "d.zarr", "late", frame)
     np.testing.assert_array_equal(dataset.X.compute(), indicators(frame))
@@ -173,6 +175,7 @@ def test_a_missing_value_is_in_no_category(frame, tmp_path):
     LogisticRegression().fit(dataset)
 
 
+@pytest.mark.slow
 def test_predicting_with_other_categories_is_refused(frame, tmp_path):
     model = LogisticRegression().fit(ingested(frame, tmp_path / "a.zarr", "late", frame))
     fewer = frame[frame["carrier"] != "UA"]
@@ -181,6 +184,7 @@ def test_predicting_with_other_categories_is_refused(frame, tmp_path):
         model.predict(other)
 
 
+@pytest.mark.slow
 def test_a_test_set_can_have_the_categories_of_the_training_set(frame, tmp_path):
     train = ingested(frame, tmp_path / "a.zarr", "late", frame)
     assert train.categories == {"carrier": ["AA", "UA", "WN"], "month": list(range(1, 8))}
@@ -215,6 +219,7 @@ def test_categories_are_refused_where_they_are_not_supported(frame, tmp_path):
         ingested(frame, tmp_path / "d.zarr", "late", frame, one_hot=["month"])
 
 
+@pytest.mark.slow
 def test_dask_frames_have_the_same_codes(frame, tmp_path):
     lazy = ingested(dd.from_pandas(frame, npartitions=2), tmp_path / "a.zarr", "late", frame)
     local = ingested(frame, tmp_path / "b.zarr", "late", frame)
@@ -222,6 +227,7 @@ def test_dask_frames_have_the_same_codes(frame, tmp_path):
     np.testing.assert_array_equal(lazy.X.compute(), local.X.compute())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 5])
 def test_l1_penalties_are_certified_with_all_levels_of_categories(seed):
     X, y = encoded_orders(30_000, seed=seed, n_merchants=200, chunk_rows=15_000)

@@ -60,6 +60,7 @@ def assert_alike(mine, other, fits=True):
         assert mine.gap_ <= mine.tol
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scoring", "weighted"),
     [("accuracy", False), ("neg_log_loss", True), ("neg_brier_score", True)],
@@ -77,6 +78,7 @@ def test_logistic_regression_is_scikit_learns(scoring, n_classes, weighted):
         assert mine.score(X, y, weight) == pytest.approx(other.score(X, y, sample_weight=weight))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scoring", ["roc_auc", "average_precision", "f1"])
 def test_scores_of_two_classes_are_scikit_learns(scoring):
     X, y, weight = classification()
@@ -91,6 +93,7 @@ def test_scores_of_two_classes_are_scikit_learns(scoring):
         LogisticRegressionCV(scoring=scoring).fit(X, np.arange(len(X)) % 3)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -115,6 +118,7 @@ def test_arguments_mean_what_they_mean_in_scikit_learn(arguments):
 L1_CS = [0.1, 1.0, 10.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("l1_ratios", "scoring", "weighted"),
     [((1.0,), "accuracy", True), ((0.0, 0.4, 1.0), "neg_log_loss", False)],
@@ -148,6 +152,7 @@ def centred_paths(paths):
     return paths
 
 
+@pytest.mark.slow
 def test_dropped_coefficients_are_exactly_zero():
     X, y, _ = classification(n=300, p=12)
     settings = {"Cs": [0.02, 0.1], "scoring": "neg_log_loss", "l1_ratios": (1.0,), "cv": 3}
@@ -166,6 +171,7 @@ def test_dropped_coefficients_are_exactly_zero():
     np.testing.assert_array_equal(mine.coef_ == 0.0, np.abs(other.coef_) < 1e-9)
 
 
+@pytest.mark.slow
 def test_without_refit_the_choices_are_means_over_folds():
     X, y, _ = classification()
     settings = {"Cs": L1_CS, "l1_ratios": (0.0, 0.4, 1.0), "scoring": "neg_log_loss"}
@@ -186,6 +192,7 @@ def test_folds_may_be_listed():
     assert_alike(ours(X, y, cv=splits), theirs(X, y, cv=splits))
 
 
+@pytest.mark.slow
 def test_dask_input_in_any_blocks_gives_the_folds_of_all_rows():
     X, y, weight = classification(3)
     order = np.argsort(y, kind="stable")[::-1]
@@ -196,6 +203,7 @@ def test_dask_input_in_any_blocks_gives_the_folds_of_all_rows():
     assert mine.score(*lazy) == pytest.approx(mine.score(X, y, weight))
 
 
+@pytest.mark.slow
 def test_passes_and_rounds_are_counted_and_told():
     X, y, _ = classification(n=2000)
     events = []
@@ -265,6 +273,7 @@ def regression(n=300, p=5, seed=2):
     return X, X @ rng.normal(size=p) + 4.0 * rng.normal(size=n) - 50.0, rng.exponential(size=n)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("scoring", "weighted", "fit_intercept"),
     [(None, False, True), ("r2", True, True), ("neg_mean_squared_error", True, False)],
@@ -321,6 +330,7 @@ def test_a_fold_with_a_constant_target_scores_as_in_scikit_learn():
     assert (mine.alpha_, mine.best_score_) == (other.alpha_, pytest.approx(other.best_score_))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("n_classes", [2, 3])
 @pytest.mark.parametrize("is_legacy", [True, False])
 def test_attributes_have_the_types_and_shapes_of_scikit_learns(n_classes, is_legacy):

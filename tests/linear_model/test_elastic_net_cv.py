@@ -37,6 +37,7 @@ EXACT = {"tol": 1e-10, "max_iter": 10**6}
 
 # Columns far from 0 are well conditioned only once an intercept has centred them: coordinate
 # descent, which the expected values come from, does not get there otherwise.
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("fit_intercept", "is_weighted", "away"),
     [(True, False, 0.0), (True, True, 50.0), (False, True, 0.0)],
@@ -49,6 +50,7 @@ def test_the_lasso_agrees_with_scikit_learn(fit_intercept, is_weighted, away):
     agree(LassoCV(**arguments).fit(X, y, weight), expected, X)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ratios", [0.5, [0.2, 0.9, 1.0]])
 @pytest.mark.parametrize("alphas", [20, [0.001, 0.3, 0.05, 0.0]])
 def test_the_elastic_net_agrees_with_scikit_learn(ratios, alphas):
@@ -63,6 +65,7 @@ def test_the_elastic_net_agrees_with_scikit_learn(ratios, alphas):
     assert model.l1_ratio_ == expected.l1_ratio_
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("splitter", [KFold(4), KFold(4, shuffle=True, random_state=0), GroupKFold])
 def test_splitters_divide_the_rows_as_they_do_for_scikit_learn(splitter):
     X, y, _ = make_data(seed=2)
@@ -83,6 +86,7 @@ def test_the_result_does_not_depend_on_blocks():
     assert history["gap"].iloc[-1] == chunked.gap_
 
 
+@pytest.mark.slow
 def test_wide_data_and_columns_without_variance():
     X, y, _ = make_data(n=60, p=170, seed=4)
     X[:, :3] = [7.0, 0.0, -1e6]

@@ -58,6 +58,7 @@ def least_ridge(X, y, alpha, fit_intercept):
     return np.sum((target - rows / sizes @ solution) ** 2)
 
 
+@pytest.mark.slow
 def test_no_gap_of_least_squares_is_below_the_true_one():
     n_certain = 0
     for seed in range(N_SEARCHED):
@@ -91,6 +92,7 @@ def test_a_tiny_penalty_counts_if_the_rows_are_fitted_exactly():
     assert model.n_passes_ == 2.0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize(
     ("model", "single"),
@@ -109,6 +111,7 @@ def test_the_model_of_a_chosen_penalty_is_that_of_a_single_fit(model, single, fi
     assert model.intercept_ == pytest.approx(single.intercept_, abs=1e-6)
 
 
+@pytest.mark.slow
 def test_penalties_of_squares_and_of_absolute_values_are_compared_on_wide_data():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(60, 80)) + 0.3
@@ -122,6 +125,7 @@ def test_penalties_of_squares_and_of_absolute_values_are_compared_on_wide_data()
     np.testing.assert_allclose(scores([0.0, 0.5]), apart, rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize("n_columns", [60, 6])
 def test_without_a_penalty_folds_have_the_solution_of_least_norm(n_columns, fit_intercept):
@@ -142,6 +146,7 @@ def all_levels(rng, n):
     return X, 0.4 * region - 0.3 * kind + 0.3 * slope
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize(
     ("model", "draw"),
@@ -170,6 +175,7 @@ def test_indicators_of_all_levels_are_certified_without_a_penalty(model, draw, f
         assert model.history_["objective"].iloc[-1] == pytest.approx(objective, rel=2e-8)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("C", [10.0, 1000.0])
 @pytest.mark.parametrize("n_classes", [2, 3])
 def test_rare_levels_with_a_weak_penalty_take_few_passes(n_classes, C):
@@ -196,6 +202,7 @@ NO_PENALTY = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "container", [np.asarray, scipy.sparse.csr_matrix], ids=["dense", "sparse"]
 )
@@ -240,6 +247,7 @@ def test_digits_that_are_lost_in_float32_are_not_fitted(seed):
     assert np.abs(model.coef_).max() < 1.0
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_columns_of_a_table_vectorizer_need_no_penalty(name):
     rng = np.random.default_rng(0)
@@ -270,6 +278,7 @@ def excess(x, y, model):
     )
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("shift", [0.0, 1e6, 1e9, 1e11, 1e12, 1e13, 1e14, 1e15])
 @pytest.mark.parametrize("is_target", [False, True])
 @pytest.mark.parametrize("model", [LinearRegression(), Ridge(1e-12)], ids=["plain", "ridge"])
@@ -296,6 +305,7 @@ def test_a_target_far_from_zero_is_blamed(model, shift):
     assert not model.gap_ <= 1e-8
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("size", [1e-165, 1e-20, 1e165])
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
@@ -316,6 +326,7 @@ def test_the_unit_of_weights_and_targets_does_not_matter(name, size):
         assert model.gap_ <= 1e-8
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
@@ -331,6 +342,7 @@ def test_fits_with_three_thermometers_stop_early_and_name_them(name, seed):
     assert model.n_passes_ <= 40.0
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("size", [1e-165, 1e-155])
 @pytest.mark.parametrize("name", NO_PENALTY)
 def test_a_column_whose_squares_vanish_is_named(name, size):

@@ -26,6 +26,7 @@ def test_one_hot_columns_need_no_more_iterations_than_centred_ones(rows):
     np.testing.assert_allclose(plain.coef_, centred.coef_, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_the_default_limit_lets_lbfgs_converge_and_another_one_is_kept(rows):
     model = LogisticRegression(C=30.0).fit(*rows)
     assert model.solver_ == "lbfgs"

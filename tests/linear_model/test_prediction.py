@@ -56,6 +56,7 @@ def as_sparse(values, chunks):
     )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("storage", [as_dense, as_sparse])
 @pytest.mark.parametrize("chunks", [(50, 3), (N, (1, 2, 4)), ((7, 100, 13), 1)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
@@ -121,6 +122,7 @@ DATASETS = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", DATASETS)
 def test_datasets_of_all_layouts_are_predicted(fitted, tmp_path, name):
     model, y = fitted["two classes"]
@@ -152,6 +154,7 @@ def owned(tmp_path_factory):
     )
 
 
+@pytest.mark.slow
 def test_owners_rows_of_all_storages_are_predicted(owned):
     assert [owner.dataset.storage for owner in owned.owners] == ["dense", "sparse", "categorical"]
     joined = np.hstack([_dense(part) for part in owned.parts])

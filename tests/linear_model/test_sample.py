@@ -74,6 +74,7 @@ def test_the_sample_has_a_share_of_the_rows_that_pays_off(n_rows, n_columns, dra
     )
 
 
+@pytest.mark.slow
 def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
     X, y = higgs
     survey, again = surveyed(X, y, SHARE), surveyed(X, y, SHARE)
@@ -83,6 +84,7 @@ def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
     assert not np.array_equal(survey.sample[0].X, survey.sample[1].X)
 
 
+@pytest.mark.slow
 def test_the_start_is_near_the_optimum(higgs):
     X, y = higgs
     survey = surveyed(X, y, SHARE)
@@ -127,6 +129,7 @@ def test_a_sample_without_weight_is_not_kept(higgs):
         assert sample is None
 
 
+@pytest.mark.slow
 def test_a_fit_on_many_rows_starts_from_its_sample_and_counts_it(higgs):
     X, y = higgs
     model = LogisticRegression(runtime=dml.Runtime(client="local")).fit(X, y)

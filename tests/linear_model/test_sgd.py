@@ -45,6 +45,7 @@ def objective(model, X, y):
 REGRESSIONS = ("squared_error", "huber", "epsilon_insensitive", "squared_epsilon_insensitive")
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: "-".join(map(str, rule.values())))
 @pytest.mark.parametrize("target", ["two", "three", "numbers"])
 def test_rows_of_one_block_give_scikit_learns_coefficients(target, rule):
@@ -84,6 +85,7 @@ def test_batches_momentum_and_averages_follow_the_textbook():
     np.testing.assert_allclose([*model.coef_, *model.intercept_], total / (model.t_ - 1.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("penalty", ["l2", "l1"])
 def test_rows_that_come_one_by_one_give_the_result_of_an_epoch(tmp_path, penalty):
     X, y, _ = make_data("two")
@@ -105,6 +107,7 @@ def test_rows_that_come_one_by_one_give_the_result_of_an_epoch(tmp_path, penalty
     assert loaded.t_ == later.t_ + len(X)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["random", "one class after the other"])
 @pytest.mark.parametrize("loss", ["hinge", "log_loss", "squared_error"])
 def test_many_blocks_give_an_objective_no_worse_than_scikit_learns(loss, order):

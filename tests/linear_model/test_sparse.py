@@ -45,6 +45,7 @@ def make_rows(target):
     return dense, scipy.sparse.csr_array(dense), y, weight
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("fit_intercept", [True, False])
 @pytest.mark.parametrize(
@@ -93,6 +94,7 @@ def test_a_value_that_cannot_be_fitted_is_named():
         LogisticRegression().fit(bad, y)
 
 
+@pytest.mark.slow
 def test_wide_rows_are_fitted_in_the_memory_of_their_values():
     n, p, in_row = 20_000, 50_000, 20
     rng = np.random.default_rng(0)
@@ -109,6 +111,7 @@ def test_wide_rows_are_fitted_in_the_memory_of_their_values():
     assert peak_bytes < 200e6, "dense rows would have taken 8 GB"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["two", "three"])
 def test_a_store_of_sparse_rows_gives_the_bits_of_the_rows(tmp_path, target):
     _, sparse, y, weight = make_rows(target)
@@ -122,6 +125,7 @@ def test_a_store_of_sparse_rows_gives_the_bits_of_the_rows(tmp_path, target):
     assert model.score(dataset.X, dataset.y) == pytest.approx(plain.score(sparse, y))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [scipy.sparse.csc_array, scipy.sparse.coo_array])
 def test_blocks_of_other_sparse_formats_are_brought_to_rows(form):
     _, sparse, y, _ = make_rows("two")

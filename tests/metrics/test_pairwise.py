@@ -18,6 +18,7 @@ X, Y = np.random.default_rng(0).normal(size=(2, 120, 4))
 X_BLOCKS, Y_BLOCKS = da.from_array(X, chunks=(50, 2)), da.from_array(Y, chunks=(70, 4))
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     "name",
     [

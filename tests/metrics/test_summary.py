@@ -29,6 +29,7 @@ def of_predictions(y, predicted, weight, average):
     }
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
 def test_two_classes(seed, weighted):
     rng = np.random.default_rng(seed)
@@ -53,6 +54,7 @@ def test_two_classes(seed, weighted):
     )
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
 def test_several_classes(seed, weighted):
     rng = np.random.default_rng(seed)
@@ -72,6 +74,7 @@ def test_several_classes(seed, weighted):
     )
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.booleans())
 def test_numbers_far_from_zero(seed, weighted):
     rng = np.random.default_rng(seed)

@@ -35,6 +35,7 @@ def encoded(model):
     return make_pipeline(make_column_transformer(*columns), model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_models_of_both_packages_have_the_scores_of_scikit_learn(orders, is_lazy):
     rows = dd.from_pandas(orders, npartitions=4) if is_lazy else orders
@@ -59,6 +60,7 @@ def test_models_of_both_packages_have_the_scores_of_scikit_learn(orders, is_lazy
     assert (found["fit_s"] > 0.0).all()
 
 
+@pytest.mark.slow
 def test_a_steady_difference_is_more_certain_than_the_models_scores(orders):
     X = orders[["amount"]].to_numpy()
     models = {"linear": Ridge(), "weak": Ridge(alpha=200.0), "constant": Ridge(alpha=1e12)}
@@ -78,6 +80,7 @@ def test_scores_that_are_no_odds_give_no_log_loss_of_their_own(orders):
     assert found.loc["boosted", "log_loss"] == pytest.approx(-scores.mean())
 
 
+@pytest.mark.slow
 def test_datasets_are_split_by_time(orders, tmp_path):
     place = tmp_path / "orders.zarr"
     dml.write_dataset(place, orders[["amount"]], orders["total"], chunks=400)
@@ -149,6 +152,7 @@ def test_folds_may_be_masks_and_the_target_a_name():
     assert found["rmse"]["linear"] == expected["rmse"]["linear"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cv", [3, GroupKFold(3)], ids=["number", "splitter"])
 def test_folds_keep_the_rows_of_a_group_together(cv):
     patient = np.tile(np.arange(9), 10)

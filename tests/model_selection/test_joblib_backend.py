@@ -41,6 +41,7 @@ class MeanEncoder(sklearn.preprocessing.TargetEncoder):
     pass
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_an_unknown_encoder_cross_fits_the_training_rows(data, is_nested):
     step = MeanEncoder(cv=KFold(3))
@@ -49,6 +50,7 @@ def test_an_unknown_encoder_cross_fits_the_training_rows(data, is_nested):
     assert_like_scikit_learn(model, GRID, data[0].round(1), data[1])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("scaler", [StandardScaler, MinMaxScaler])
 def test_a_step_that_works_in_place_leaves_the_data_unchanged(data, scaler):
     X = data[0].copy()
@@ -56,6 +58,7 @@ def test_a_step_that_works_in_place_leaves_the_data_unchanged(data, scaler):
     np.testing.assert_array_equal(X, data[0])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("outlier", [1e9, 1e30])
 def test_an_outlier_in_the_test_set_does_not_scale_the_training_set(data, outlier):
     X, y = data
@@ -69,6 +72,7 @@ def test_an_outlier_among_the_targets_does_not_hide_the_variance_of_other_folds(
     assert_like_scikit_learn(Ridge(), {"alpha": [0.1, 100.0]}, X, y)
 
 
+@pytest.mark.slow
 def test_without_a_penalty_a_feature_of_the_test_set_alone_has_no_effect(data):
     X, y = data
     X[:, 2] = np.arange(90) < 15
@@ -90,6 +94,7 @@ def test_a_custom_metric_is_not_taken_for_a_standard_one_of_its_name(data):
     assert_like_scikit_learn(Ridge(), {"alpha": [0.1, 9.0]}, X, y, scoring=make_scorer(r2_score))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("of_fit", [False, "other", True])
 def test_the_fit_and_the_scorer_get_the_weights_that_they_request(data, of_fit):
     weights = {"sample_weight": data[1] ** 2} | (

@@ -71,6 +71,7 @@ def assert_same_results(found, expected, atol=1e-5):
     assert found.best_score_ == pytest.approx(expected.best_score_, abs=atol)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_memory", [True, False])
 def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     X, y = rows
@@ -91,6 +92,7 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     assert_same_results(search, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "other", "grid"),
     [
@@ -113,6 +115,7 @@ def test_linear_models_have_the_scores_of_separate_fits(rows, model, other, grid
         assert_same_results(found, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_subclass", [False, True])
 def test_only_known_steps_are_fitted_once_for_each_fold(rows, monkeypatch, is_subclass):
     class Subclass(StandardScaler):
@@ -142,6 +145,7 @@ def test_lazy_frames_and_plain_targets_stay_together_in_shuffled_splits(rows):
     )
 
 
+@pytest.mark.slow
 def test_random_searches_are_scikit_learns(rows):
     tree, values = DecisionTreeClassifier(random_state=0), {"max_depth": randint(1, 9)}
     for name, more in (("RandomizedSearchCV", {"n_iter": 4}), ("HalvingRandomSearchCV", {})):
@@ -153,6 +157,7 @@ def test_random_searches_are_scikit_learns(rows):
         assert_same_results(found, getattr(theirs, name)(tree, values, **settings).fit(*rows))
 
 
+@pytest.mark.slow
 def test_hyperband_gives_the_best_candidates_all_rows(rows):
     values = {"logisticregression__C": loguniform(1e-7, 1.0)}
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())
@@ -211,6 +216,7 @@ def test_a_search_goes_on_after_its_process_was_killed(tmp_path):
     assert again.stdout.split(" ", 1)[0] == str(9 - 5 + 1)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_path, monkeypatch):
     X, y = rows
     written, write = [], keeping.ResultStore.write

@@ -53,7 +53,7 @@ def small_cluster():
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("name", MODELS)
 def test_models_of_data_beyond_memory_have_the_same_bits_if_a_worker_dies(

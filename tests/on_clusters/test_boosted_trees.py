@@ -60,7 +60,8 @@ def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, t
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed < 1 else pytest.mark.slow) for seed in range(100)]
+    "seed",
+    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(100)],
 )
 def test_trees_have_the_same_bits_while_workers_are_killed_and_stopped(client, rows, seed):
     X, y = rows

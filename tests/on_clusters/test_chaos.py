@@ -37,7 +37,7 @@ def draw_cases():
     kinds = ("lazy", "persisted", "streamed", *LAYOUTS)
     for seed in range(200):
         yield pytest.param(
-            seed, kinds[seed % 6], marks=() if seed in (1, 3, 5) else pytest.mark.slow
+            seed, kinds[seed % 6], marks=() if seed in (1, 3, 5) else pytest.mark.exhaustive
         )
 
 

@@ -31,7 +31,8 @@ def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, ac
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed < 1 else pytest.mark.slow) for seed in range(10)]
+    "seed",
+    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(10)],
 )
 def test_components_have_the_same_bits_while_workers_are_killed(client, seed, monkeypatch):
     """Every other time, nothing fits into the workers' memory."""
@@ -47,7 +48,7 @@ def test_components_have_the_same_bits_while_workers_are_killed(client, seed, mo
     assert trial.is_same, trial
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_wide_sparse_rows_need_little_memory(client):
     """As dense rows, each block would have 320 MB, and the matrix of all columns 3.2 GB."""
     n_rows, n_columns = 2_000, 20_000

@@ -27,7 +27,8 @@ def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed < 1 else pytest.mark.slow) for seed in range(50)]
+    "seed",
+    [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(50)],
 )
 def test_clusters_have_the_same_bits_while_workers_are_killed(client, rows, seed):
     X = da.from_array(rows, chunks=(1_000, 8))

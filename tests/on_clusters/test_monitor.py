@@ -174,7 +174,7 @@ def test_dask_repeats_a_task_that_kills_its_worker_only_on_the_first_attempt(chi
     assert n_lost() == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_that_holds_the_gil_is_suspected_and_not_evicted(chief, until):
     victim, _ = workers_of(chief)
     pid = pid_of(chief, victim)
@@ -209,7 +209,7 @@ libc.ptrace(17, pid, None, None)  # PTRACE_DETACH
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_in_a_debugger_is_suspected_and_not_evicted(chief, until):
     victim, _ = workers_of(chief)
     command = [sys.executable, "-c", TRACE, str(pid_of(chief, victim))]
@@ -240,7 +240,7 @@ def test_a_worker_in_a_debugger_is_suspected_and_not_evicted(chief, until):
         assert "worker-evicted" not in heard.kinds(victim)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_without_a_nanny_is_evicted_when_nobody_can_reach_it(chief, until):
     scheduler = chief.scheduler.address
     command = [
@@ -293,7 +293,7 @@ def test_a_notice_drains_a_worker_and_its_data_stays(chief, heard, restore, unti
     restore()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_predicted_loss_drains_a_worker_and_starts_another(fleet, chief, until):
     class Pessimist:
         """Predicts the loss of every worker that uses half of its memory."""
@@ -320,7 +320,7 @@ def test_a_predicted_loss_drains_a_worker_and_starts_another(fleet, chief, until
         future.release()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_notice_of_the_cloud_reaches_the_fault_monitor(fleet, chief, heard, restore, until):
     with StandInMetadata("aws") as metadata:
         settings = {"dml.preemption.provider": "aws", "dml.preemption.url": metadata.url}

@@ -55,8 +55,8 @@ def stop(client, on_round):
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param("numpy", marks=pytest.mark.slow),
-        pytest.param("persisted", marks=pytest.mark.slow),
+        pytest.param("numpy", marks=pytest.mark.exhaustive),
+        pytest.param("persisted", marks=pytest.mark.exhaustive),
         "streamed",
     ],
 )
@@ -103,7 +103,7 @@ def test_a_worker_that_is_stopped_is_named_with_the_evidence(
     assert "stopped" in " ".join(faults["evidence"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.stragglers
 def test_a_worker_that_holds_the_global_lock_is_not_evicted(
     client, store, descent, local, same_bits, on_round

@@ -6,6 +6,7 @@ import dask.bag as db
 import numpy as np
 import pytest
 from support.bits import same_bits
+from support.requirements import skip_unless_in_ci
 
 from dask_dml.chaos import compare
 from dask_dml.errors import ModelError
@@ -35,7 +36,7 @@ def test_each_worker_loads_a_model_once(client):
     try:
         embedder = TextEmbedder().fit(["good tea"])
     except ModelError as error:
-        pytest.skip(f"the model hub is away: {error}")
+        skip_unless_in_ci(f"the model hub is unreachable: {error}")
     texts = [f"{word} tea" for word in WORDS]
     found = embedder.transform(db.from_sequence(texts, npartitions=10)).compute()
     assert same_bits(found, np.vstack([embedder.transform([text]) for text in texts]))

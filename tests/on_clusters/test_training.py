@@ -96,7 +96,7 @@ def test_a_journal_gives_the_same_bits_without_the_cluster(client, data, local, 
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 200))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 200))]
 )
 def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
     client, data, local, seed
@@ -108,7 +108,7 @@ def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
             check_optimum(LogisticRegression(tol=1e-8, runtime=runtime).fit(*data), local, data)
 
 
-@pytest.mark.parametrize("plan", [PLANS[1], pytest.param(PLANS[2], marks=pytest.mark.slow)])
+@pytest.mark.parametrize("plan", [PLANS[1], pytest.param(PLANS[2], marks=pytest.mark.exhaustive)])
 def test_workers_that_reach_only_the_scheduler_end_the_fit_and_say_what_helps(client, data, plan):
     def close_ports(dask_worker):
         import socket
@@ -142,7 +142,7 @@ def test_workers_that_are_threads_of_one_process_can_train(data, local, no_colle
         check_optimum(LogisticRegression(tol=1e-8, runtime=runtime).fit(*data), local, data)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_machines_without_a_route_to_each_other_can_train(data, local, tmp_path, monkeypatch):
     """Both reach the scheduler and the broker, which is killed and started again on the way."""
     brokers, restarts = [], []

@@ -42,7 +42,7 @@ def test_models_have_the_same_bits_in_and_beyond_the_workers_memory(
     assert same_bits(learn(rows), expected)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 def test_models_have_the_same_bits_while_workers_are_killed(client, rows, seed):
     (trial,) = compare(lambda _: learn(rows), client, seeds=[seed], length_s=2.0)

@@ -51,6 +51,7 @@ def tables(draw):
     return pd.DataFrame(found | {"row": np.arange(n_rows) + 0.5})
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(table=tables(), text=st.sampled_from(["drop", "hash"]))
 def test_any_table_gives_finite_features(table, text):

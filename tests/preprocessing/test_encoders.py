@@ -25,6 +25,7 @@ LEVELS = VISITS[["country", "items", "shop"]]
 TOLERANT = {"handle_unknown": "infrequent_if_exist"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -51,6 +52,7 @@ def test_frames_are_encoded_as_by_scikit_learn(name, arguments):
     assert mine.get_feature_names_out().tolist() == theirs.get_feature_names_out().tolist()
 
 
+@pytest.mark.slow
 def test_indicators_are_codes_between_an_encoder_and_a_model():
     y = (VISITS["country"] == "NL").astype(int)
     y[::10] = 1 - y[::10]
@@ -68,6 +70,7 @@ def test_indicators_are_codes_between_an_encoder_and_a_model():
     np.testing.assert_allclose(theirs.coef_, model.coef_, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_unknown_levels_follow_handle_unknown():
     frame, _ = count_reads(LEVELS[["country"]])
     new = dd.from_pandas(pd.DataFrame({"country": ["NL", "FR"]}), npartitions=2)
@@ -103,6 +106,7 @@ def test_other_types_are_encoded():
     assert OneHotEncoder().fit_transform(text).codes.ravel().tolist() == [0, 2, 1]
 
 
+@pytest.mark.slow
 def test_ids_are_refused_with_the_remedy():
     def read(number):
         return pd.DataFrame({"customer": [f"c{number}-{i}" for i in range(30_000)]})
@@ -131,6 +135,7 @@ def test_empty_partitions_have_no_rows():
     assert found.compute().shape == (0, 3 + 5 + LEVELS["shop"].nunique())
 
 
+@pytest.mark.sampled(16)
 @parametrize_with_checks([OneHotEncoder()])
 def test_an_encoder_passes_scikit_learns_checks(estimator, check):
     check(estimator)

@@ -84,6 +84,7 @@ def test_names_say_which_rows_a_range_has(trips, model):
     assert not np.asarray(later)[0, [name.startswith(("left<", "left=[")) for name in names]].any()
 
 
+@pytest.mark.slow
 def test_lazy_tables_and_files_give_the_same_features(trips, late, model, tmp_path):
     trips[0].to_parquet(tmp_path / "trips.parquet")
     lazy = dd.from_pandas(trips[0].assign(late=late), npartitions=3)

@@ -31,6 +31,7 @@ from dask_dml.preprocessing import (
 NUMBERS = make_visits()[["amount", "items", "shop"]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -118,6 +119,7 @@ def test_odd_input_is_refused():
     assert SplineTransformer().fit_transform(constant).compute().shape == (6, 14)
 
 
+@pytest.mark.sampled(39)
 @pytest.mark.filterwarnings("ignore:Can't check dok")
 @parametrize_with_checks([PolynomialFeatures(), SplineTransformer()])
 def test_a_transformer_passes_scikit_learns_checks(estimator, check):
@@ -130,6 +132,7 @@ def test_the_other_one_passes_them_too(estimator, check):
     check(estimator)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:n_quantiles")
 @pytest.mark.parametrize("name", ["TargetEncoder", "QuantileTransformer", "SplineTransformer"])
 def test_empty_partitions_and_constant_columns_are_fine(name):

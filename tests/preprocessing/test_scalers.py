@@ -31,6 +31,7 @@ VISITS = make_visits()
 NUMBERS = VISITS.drop(columns="country")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -108,6 +109,7 @@ def test_data_stay_with_their_owners(tmp_path):
         StandardScaler().fit(dml.open_dataset(stores, join="rows"))
 
 
+@pytest.mark.slow
 def test_pipelines_are_saved_and_searched(tmp_path):
     y = (VISITS["amount"] > 20).astype(int)
     frame = dd.from_pandas(NUMBERS.assign(y=y), npartitions=3)
@@ -142,6 +144,7 @@ def test_what_is_no_number_is_refused_before_reading():
         scaler.transform(dd.from_pandas(NUMBERS[NUMBERS.columns[::-1]], npartitions=1))
 
 
+@pytest.mark.sampled(46)
 @parametrize_with_checks([StandardScaler()])
 def test_a_scaler_passes_scikit_learns_checks(estimator, check):
     check(estimator)

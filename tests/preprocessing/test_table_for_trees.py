@@ -81,6 +81,7 @@ def test_a_row_has_the_same_prediction_alone_as_a_dict_and_in_other_frames(order
     assert np.isfinite(new).all()
 
 
+@pytest.mark.slow
 def test_lazy_tables_and_files_give_the_same_model(orders, model, tmp_path):
     X, y = orders
     expected = model.predict_proba(X)

@@ -142,6 +142,7 @@ def test_the_result_has_codes_and_no_indicators(orders):
     assert lazy.columns.tolist() == vectorizer.get_feature_names_out().tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("npartitions", [1, 7])
 def test_the_model_does_not_depend_on_partitions(orders, model, npartitions):
     X, y = orders
@@ -252,6 +253,7 @@ def test_far_outliers_cost_no_rounds():
     assert model[1].n_passes_ < 15
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "form", ["%d.%m.%Y", "%m/%d/%Y", "%d-%m-%Y %H:%M", "%Y/%m/%d %H:%M:%S", "%m/%d/%Y %I:%M %p"]
 )
@@ -358,6 +360,7 @@ def test_values_that_cannot_be_read_are_named(customers, column, value, expected
         np.testing.assert_array_equal(np.asarray(found)[:1], missing)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "write",
     [
@@ -454,6 +457,7 @@ def test_polars_frames_give_the_same_model(orders, model):
     np.testing.assert_allclose(same.predict_proba(table[:3]), model.predict_proba(X[:3]), atol=1e-9)
 
 
+@pytest.mark.slow
 def test_scikit_learns_estimators_and_searches_take_it(orders):
     X, y = orders[0].iloc[:600], orders[1].iloc[:600]
     trees = make_pipeline(TableVectorizer(), HistGradientBoostingClassifier(max_iter=5)).fit(X, y)
@@ -489,6 +493,7 @@ def test_steps_of_others_are_not_saved(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.sampled(17)
 @parametrize_with_checks([TableVectorizer()])
 def test_it_passes_scikit_learns_checks(estimator, check):
     check(estimator)

@@ -31,6 +31,7 @@ TARGETS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("smooth", ["auto", 5.0])
 @pytest.mark.parametrize("kind", [*TARGETS])
 def test_frames_are_encoded_as_by_scikit_learn(kind, smooth):
@@ -50,6 +51,7 @@ def test_frames_are_encoded_as_by_scikit_learn(kind, smooth):
     assert found.columns.tolist() == theirs.get_feature_names_out().tolist()
 
 
+@pytest.mark.slow
 def test_a_branch_of_a_table_keeps_folds_apart_too(tmp_path):
     rng = np.random.default_rng(0)
     noise = pd.DataFrame({"id": rng.integers(0, 500, 2000), "x": rng.normal(size=2000)})
@@ -76,6 +78,7 @@ def test_datasets_bring_their_target(tmp_path):
         np.testing.assert_allclose(mine, theirs)
 
 
+@pytest.mark.slow
 def test_frequent_categories_are_kept_if_there_are_very_many():
     rare = [f"id-{i}" for i in range(60_000)]
     frame = pd.DataFrame({"id": ["often"] * 500 + rare, "y": [1.0] * 500 + [0.0, 0.5] * 30_000})
@@ -86,6 +89,7 @@ def test_frequent_categories_are_kept_if_there_are_very_many():
     assert found.tolist() == pytest.approx([1.0, frame["y"].mean()], abs=0.01)
 
 
+@pytest.mark.slow
 def test_odd_targets_and_folds_are_refused():
     frame = dd.from_pandas(LEVELS.assign(y=TARGETS["binary"]), npartitions=2)
     X = frame[["items"]]
@@ -117,6 +121,7 @@ def make_orders(n_customers=500, n_each=4):
     return pd.DataFrame({"customer": customer, "y": (rng.random(len(chance)) < chance) * 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", ["sorted", "in each partition", "constant"])
 def test_folds_do_not_depend_on_the_index(index):
     orders = make_orders()
@@ -130,6 +135,7 @@ def test_folds_do_not_depend_on_the_index(index):
     assert scores[0] == pytest.approx(scores[1], abs=0.03)
 
 
+@pytest.mark.slow
 def test_no_target_leaks_if_rows_come_in_another_order_each_time():
     rng = np.random.default_rng(0)
     noise = make_orders().sort_values("customer").assign(y=rng.integers(0, 2, 2000))
@@ -142,6 +148,7 @@ def test_no_target_leaks_if_rows_come_in_another_order_each_time():
     assert abs(np.corrcoef(X[:, 0], y)[0, 1]) < 0.15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*TARGETS])
 def test_a_scaler_learns_from_the_cross_fitted_rows_without_reading_them(kind):
     frame, reads = count_reads(LEVELS.assign(y=TARGETS[kind]))

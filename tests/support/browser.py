@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from contextlib import contextmanager
 
-import pytest
+from support.requirements import skip_unless_in_ci
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
@@ -14,7 +14,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 def open_page():
     """Yield a page of a browser, which must not report anything on its console."""
     if CHROMIUM is None:
-        pytest.skip("there is no chromium: apt install chromium")
+        skip_unless_in_ci("there is no chromium: apt install chromium")
     from playwright.sync_api import sync_playwright
 
     messages = []

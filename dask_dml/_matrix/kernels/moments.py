@@ -56,7 +56,7 @@ def dense_pieces(
 
 
 def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
-    """Compute the four fields of `ColumnMoments` as one array of shape (4, p).
+    """Compute the four fields of `ColumnSums` as one array of shape (4, p).
 
     NaN and infinite values always propagate to the sums, but not always to the minima and maxima.
     """

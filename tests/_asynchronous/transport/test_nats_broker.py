@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import dask
 import pytest
 from support.namespaces import ip, network_namespace
+from support.requirements import skip_unless_in_ci
 
 from dask_dml._asynchronous.transport.nats_broker import LocalBroker, open_broker
 from dask_dml.errors import TransportError
@@ -35,7 +36,7 @@ def test_a_configured_broker_is_used_and_a_missing_program_is_named(monkeypatch)
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_machines_without_a_route_to_each_other_exchange_messages():
     with ExitStack() as stack:
         (here, broker_host, first), (there, gateway, _) = (
@@ -47,7 +48,7 @@ def test_two_machines_without_a_route_to_each_other_exchange_messages():
         try:
             broker = LocalBroker(broker_host)
         except TransportError as error:
-            pytest.skip(str(error))
+            skip_unless_in_ci(str(error))
         broker.start()
         stack.callback(broker.stop)
         parties = []

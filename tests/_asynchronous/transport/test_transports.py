@@ -12,6 +12,7 @@ import numpy as np
 import psutil
 import pytest
 from distributed.security import Security
+from support.requirements import skip_unless_in_ci
 from support.wires import MemoryNetwork
 
 from dask_dml._asynchronous.transport.factory import open_transport
@@ -32,7 +33,7 @@ def broker() -> Iterator[LocalBroker]:
     try:
         broker = LocalBroker(HOST)
     except TransportError as error:
-        pytest.skip(str(error))
+        skip_unless_in_ci(str(error))
     broker.start()
     yield broker
     broker.stop()
@@ -61,6 +62,7 @@ def open_end(request):
         wire.close()
 
 
+@pytest.mark.sampled(1)
 def test_a_call_brings_values_and_arrays_there_and_back(open_end):
     here, there = open_end(), open_end()
     values = {"step": 3, "rate": 0.1, "name": "é", "of": {"a": (1, 2)}, "none": None}
@@ -79,6 +81,7 @@ def test_a_call_brings_values_and_arrays_there_and_back(open_end):
     answer.arrays["long"] += 1.0  # the receiver may write
 
 
+@pytest.mark.sampled(4)
 def test_calls_of_several_threads_get_their_own_answers(open_end):
     here, there = open_end(), open_end()
     found = {}
@@ -96,6 +99,7 @@ def test_calls_of_several_threads_get_their_own_answers(open_end):
     assert found == {(number, step): (number, step) for number in range(4) for step in range(20)}
 
 
+@pytest.mark.sampled(4)
 def test_a_call_that_is_not_answered_in_time_gives_none(open_end):
     is_over = threading.Event()
     here, hanging, gone = (
@@ -112,6 +116,7 @@ def test_a_call_that_is_not_answered_in_time_gives_none(open_end):
     assert here.call(hanging.address, Message("ask"), 30.0).kind == "answer"
 
 
+@pytest.mark.sampled(4)
 def test_a_handler_that_fails_is_asked_again(open_end):
     def fail_once(message: Message) -> Message:
         if message.values["is_bad"]:
@@ -169,6 +174,7 @@ def test_bytes_that_are_no_message_end_the_connection_and_are_counted():
         wire.close()
 
 
+@pytest.mark.slow
 def test_members_reach_each_other_while_strangers_hold_connections_open():
     with ExitStack() as stack:
         here, there = (
@@ -222,6 +228,7 @@ def test_what_a_member_has_sent_is_not_heard_again_from_a_stranger():
     assert heard == ["once"]
 
 
+@pytest.mark.slow
 def test_a_broker_that_stands_still_is_named_and_can_be_ended(broker):
     own = LocalBroker(HOST)
     own.start()

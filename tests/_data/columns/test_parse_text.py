@@ -87,6 +87,7 @@ def test_a_share_of_the_values_may_be_no_numbers():
     assert infer_number_format(summary, min_fraction=0.95) == NumberFormat(".")
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
 def test_every_number_of_python_is_read_to_the_same_bits(values):
     column = pa.array([repr(value) for value in values])

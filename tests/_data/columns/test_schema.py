@@ -44,6 +44,7 @@ def tonight():
     return pd.DataFrame({"km": [250_000, 950], "day": days, "load": [1.5, 2.0]})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("way", ["file", "lazy", "computed", "merged", "parquet"])
 def test_marks_and_date_formats_are_those_of_the_training_files(tmp_path, trips, tonight, way):
     X = german(trips, tmp_path / "past.csv")
@@ -77,6 +78,7 @@ def test_integers_beside_decimal_commas_may_get_points_between_thousands(tmp_pat
     np.testing.assert_array_equal(features(fitted, path), features(fitted, tonight))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore:.*some columns stay text")
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_a_wrong_guess_of_read_frame_is_named_and_if_possible_undone(
@@ -96,6 +98,7 @@ def test_a_wrong_guess_in_training_is_named_when_a_later_file_shows_it(tmp_path,
         features(fitted, german(trips, tmp_path / "new.csv"))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("for_trees", [False, True])
 def test_durations_are_read_in_any_notation(tmp_path, for_trees):
     table = pd.DataFrame({"wait": pd.to_timedelta(np.arange(N) * 45 - 45, "min")})
@@ -120,6 +123,7 @@ def calls():
     return pd.DataFrame({"at": pd.date_range("2024-03-29", periods=N, freq="2h", tz="Europe/Rome")})
 
 
+@pytest.mark.slow
 def test_times_with_offsets_are_those_of_the_training_zone(tmp_path, calls):
     calls.to_csv(path := tmp_path / "a.csv", index=False)
     for X in (calls, path, calls.astype(str), calls.astype(object)):
@@ -151,6 +155,7 @@ def plans():
     return pd.DataFrame({"plan": np.where(rows % 2, "basic", "plus"), "age": rows / 2, "day": days})
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("n_partitions", [0, 7])
 def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees, n_partitions):
@@ -196,6 +201,7 @@ def test_the_schema_is_saved(tmp_path, plans):
         dml.load_model(tmp_path / "new").transform(plans.assign(age=None))
 
 
+@pytest.mark.slow
 def test_other_transformers_read_files_by_their_training_schema_too(tmp_path, trips, tonight):
     trips["zip"], tonight["zip"] = ["01067", "10115"] * (N // 2), "10115"
     branches = (StandardScaler(), ["km"]), (OneHotEncoder(), ["zip"]), (TableVectorizer(), ["day"])

@@ -33,6 +33,7 @@ def table():
     )
 
 
+@pytest.mark.slow
 @given(cuts=st.lists(st.integers(0, N), max_size=5))
 def test_partitions_add_up_to_the_table(cuts):
     table = pd.DataFrame({"x": np.arange(N) ** 1.5, "c": np.arange(N) % 7 - 3}).astype({"c": "str"})

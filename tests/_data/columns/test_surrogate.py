@@ -32,6 +32,7 @@ def surrogate_of(values):
     return SurrogateSample.of_summary(summarise_table(parts), parts._meta, False)
 
 
+@pytest.mark.slow
 @given(
     values=st.lists(finite | st.just(np.nan), min_size=2, max_size=60).map(np.array),
     scale=st.floats(0.1, 10.0),
@@ -56,6 +57,7 @@ def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, rep
     np.testing.assert_allclose(changed.moments()[2], expected.var(), rtol=1e-9)
 
 
+@pytest.mark.slow
 @given(values=st.lists(st.sampled_from(["a", "b", "c", None]), min_size=2, max_size=50))
 def test_levels_have_their_counts(values):
     found = surrogate_of(pd.Series(values, dtype=object))

@@ -91,6 +91,7 @@ READERS = ["pandas", "dask", "csv", "parquet"]
 FILES = ["csv", "csv.gz", "tsv", "csv glob", "csv list", "parquet", "parquet folder"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FRAMES + FILES)
 def test_every_source_gives_the_same_dataset_in_the_same_order(tmp_path, kind):
     written = ingest(make_source(kind, tmp_path), tmp_path / "d.zarr", **USE)
@@ -108,6 +109,7 @@ def test_every_source_gives_the_same_dataset_in_the_same_order(tmp_path, kind):
         np.testing.assert_array_equal(dataset.sample.X, EXPECTED[dataset.sample.index])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pandas", "dask"])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
 def test_other_layouts(tmp_path, kind, layout):
@@ -119,6 +121,7 @@ def test_other_layouts(tmp_path, kind, layout):
     np.testing.assert_array_equal(dataset.X.compute(), EXPECTED)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", READERS)
 @pytest.mark.parametrize(
     ("target", "classes"),
@@ -132,6 +135,7 @@ def test_targets_of_text_integers_and_floats(tmp_path, kind, target, classes):
     assert (None if dataset.classes is None else dataset.classes.tolist()) == classes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", READERS)
 def test_integers_and_booleans_can_be_one_hot(tmp_path, kind):
     dataset = ingest(
@@ -154,6 +158,7 @@ def with_holes() -> pd.DataFrame:
     return frame
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READERS)
 def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     frame = with_holes()
@@ -175,6 +180,7 @@ def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     np.testing.assert_array_equal(kept, holes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pandas", "dask", "parquet"])
 def test_a_named_index_is_no_feature_but_can_be_the_ids(tmp_path, kind):
     frame = FRAME[["distance", "late", "id"]].set_index("id")
@@ -194,6 +200,7 @@ def test_missing_targets_are_never_kept():
     assert dataset.classes.tolist() == ["x", "y"]
 
 
+@pytest.mark.slow
 def test_the_type_of_a_csv_column_may_change_in_its_last_row(tmp_path):
     rows = 400_000
     frame = pd.DataFrame({"a": np.arange(rows), "pad": ["x" * 40] * rows})
@@ -261,6 +268,7 @@ def test_malformed_svmlight_names_the_file(tmp_path):
         ingest(str(tmp_path / "*.svm"), MemoryStore())
 
 
+@pytest.mark.slow
 def test_ingest_reads_and_writes_s3(s3):
     FRAME.to_csv(f"{s3}/in/b.csv", index=False)
     dataset = ingest(f"{s3}/in/*.csv", f"{s3}/out.zarr", **USE)
@@ -269,6 +277,7 @@ def test_ingest_reads_and_writes_s3(s3):
         ingest(f"{s3}/in/*.parquet", f"{s3}/other.zarr", "late")
 
 
+@pytest.mark.slow
 def test_dask_partitions_are_ingested_on_the_cluster(tmp_path, client):
     source = dd.from_pandas(FRAME, npartitions=4)
     dataset = ingest(source, tmp_path / "d.zarr", **USE)
@@ -278,6 +287,7 @@ def test_dask_partitions_are_ingested_on_the_cluster(tmp_path, client):
 # mistakes
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", READERS)
 def test_columns_that_are_not_numeric_are_all_named(tmp_path, kind):
     frame = FRAME.assign(day=pd.Timestamp("2013-01-01"))
@@ -313,6 +323,7 @@ def test_a_csv_whose_header_has_another_encoding_is_named(tmp_path):
     assert dataset.feature_names == ["größe"]
 
 
+@pytest.mark.slow
 def test_files_in_a_folder_may_have_names_without_a_format(tmp_path):
     frame = FRAME[["distance", "late"]]
     dd.from_pandas(frame, npartitions=2).to_csv(tmp_path / "a")  # 0.part, 1.part
@@ -423,6 +434,7 @@ def test_formats_are_not_mixed(tmp_path):
         ingest([tmp_path / "a.csv", tmp_path / "b.parquet"], MemoryStore(), "late")
 
 
+@pytest.mark.slow
 def test_a_format_can_be_given(tmp_path):
     write_csv(FRAME, tmp_path / "a.data")
     dataset = ingest(tmp_path / "a.data", MemoryStore(), format="csv", **USE)
@@ -455,6 +467,7 @@ def test_a_column_of_mixed_types_is_named():
         ingest(frame, MemoryStore(), "late")
 
 
+@pytest.mark.slow
 def test_partitions_may_have_numbers_for_text():
     parts = [pd.DataFrame({"c": [1, 2], "n": 0.5}), pd.DataFrame({"c": ["b", "1"], "n": 1.5})]
     frame = dd.from_map(lambda number: parts[number], [0, 1], meta=parts[1].iloc[:0])
@@ -470,6 +483,7 @@ def test_other_sources_are_refused(source):
         ingest(source, MemoryStore(), "late")
 
 
+@pytest.mark.slow
 def test_an_existing_store_is_refused_before_the_source_is_read(tmp_path):
     ingest(FRAME, tmp_path / "d.zarr", **USE)
     with pytest.raises(StoreExistsError, match="overwrite=True"):

@@ -63,6 +63,7 @@ def common(rows):
     return np.array([r for r in rows["bank"] if all(r in theirs for theirs in rows.values())])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("key", [None, "secret"])
 def test_joined_rows_are_those_that_all_owners_have(tmp_path, rows, key):
@@ -81,6 +82,7 @@ def test_joined_rows_are_those_that_all_owners_have(tmp_path, rows, key):
     assert joined.target == "t"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", CASES.values(), ids=CASES)
 def test_all_arrays_have_the_chunks_of_the_grid(tmp_path, rows):
     joined = dml.open_dataset(write_all(tmp_path, rows), join="id")
@@ -97,6 +99,7 @@ def test_all_arrays_have_the_chunks_of_the_grid(tmp_path, rows):
     assert joined.block_nbytes == tuple(n * 9 * 8 for n in down)
 
 
+@pytest.mark.slow
 def test_alignment_counts_matched_and_dropped_rows(tmp_path, caplog):
     with caplog.at_level(logging.WARNING, logger="dask_dml"):
         joined = dml.open_dataset(write_all(tmp_path, INCOMPLETE), join="id")
@@ -126,6 +129,7 @@ def test_stores_with_equal_rows_are_read_directly(tmp_path):
         assert part.name == owner.dataset.X.name
 
 
+@pytest.mark.slow
 def test_a_joined_block_is_one_task(tmp_path):
     joined = dml.open_dataset(write_all(tmp_path, SHUFFLED), join="id")
     for part in joined.parts[1:]:
@@ -134,6 +138,7 @@ def test_a_joined_block_is_one_task(tmp_path):
         assert list(layers.values()) == [3]  # those of the store
 
 
+@pytest.mark.slow
 def test_the_order_is_that_of_the_owner_of_the_target(tmp_path):
     at = SHUFFLED["shop"]
     stores = [
@@ -148,6 +153,7 @@ def test_the_order_is_that_of_the_owner_of_the_target(tmp_path):
     np.testing.assert_array_equal(joined.y.compute(), Y[at])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "chunks", "expected", "down"),
     [
@@ -173,6 +179,7 @@ def test_row_chunks_follow_the_owner_with_the_smallest_blocks(tmp_path):
     np.testing.assert_array_equal(joined.X.compute(), X[:, :7])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [SHUFFLED["shop"], INCOMPLETE["shop"], np.arange(N)])
 def test_joined_blocks_stay_sparse_or_categorical(tmp_path, rows):
     sparse = scipy.sparse.csr_array(np.where(X > 0.5, X, 0.0)[:, COLUMNS["shop"]])
@@ -200,6 +207,7 @@ def test_joined_blocks_stay_sparse_or_categorical(tmp_path, rows):
     np.testing.assert_array_equal(joined.X.compute().toarray(), dense)
 
 
+@pytest.mark.slow
 def test_default_names_are_numbered_over_all_owners(tmp_path):
     unnamed = {"feature_names": None}
     bank, shop = write(tmp_path, "bank", y=Y, **unnamed), write(tmp_path, "shop", **unnamed)
@@ -208,6 +216,7 @@ def test_default_names_are_numbered_over_all_owners(tmp_path):
     assert joined.feature_names == ["x0", "x1", "x2", "x3", "c7", "c8", "x6", "x7", "x8"]
 
 
+@pytest.mark.slow
 def test_owners_are_named_after_their_stores(tmp_path):
     first, second = (write(tmp_path / year, "shop", y=Y) for year in ("2012", "2013"))
     unnamed = write(tmp_path, "bank", feature_names=None)
@@ -226,6 +235,7 @@ def test_named_owners_are_pinned_also_without_a_cluster(tmp_path):
     np.testing.assert_array_equal(joined.X.compute(), X)
 
 
+@pytest.mark.slow
 def test_it_is_shown_pickled_and_tokenized(tmp_path):
     stores = write_all(tmp_path, INCOMPLETE)
     joined = dml.open_dataset(stores, join="id")

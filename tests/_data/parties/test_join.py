@@ -41,16 +41,19 @@ def check_against_merge(ids, compared=None):
         np.testing.assert_array_equal(at, merged[name])
 
 
+@pytest.mark.slow
 @given(owners(INTEGERS, np.int64))
 def test_integers_are_matched_as_by_merge(ids):
     check_against_merge(ids)
 
 
+@pytest.mark.slow
 @given(owners(TEXT, object))
 def test_text_is_matched_as_by_merge(ids):
     check_against_merge(ids)
 
 
+@pytest.mark.slow
 @given(owners(INTEGERS, np.int64), st.binary(min_size=1, max_size=64))
 def test_hashes_match_the_same_rows(ids, key):
     check_against_merge(ids, {name: keyed_hashes(values, key) for name, values in ids.items()})

@@ -40,6 +40,7 @@ def north(write):
     return write("north", NORTH, [0, 1, 2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owners", [None, ["north", "south"]])
 def test_joined_rows_are_fitted_like_one_dataset(north, write, owners):
     joined = dml.open_dataset([north, write()], join="rows", owners=owners)
@@ -54,6 +55,7 @@ def test_joined_rows_are_fitted_like_one_dataset(north, write, owners):
     assert fitted.score(joined) == pytest.approx(expected.score(X, Y, WEIGHT))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "match"),
     [
@@ -71,6 +73,7 @@ def test_stores_that_differ_are_refused(north, write, options, match):
         dml.open_dataset([north, write(**options)], join="rows", owners=["north", "south"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("stores", "options", "match"),
     [

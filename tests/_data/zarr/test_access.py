@@ -223,6 +223,7 @@ def test_options_for_what_is_no_url_are_an_error(tmp_path):
         dml.open_dataset("memory://d.zarr", storage_options="key")
 
 
+@pytest.mark.slow
 def test_one_dict_is_for_all_urls_of_a_call(vault, tmp_path):
     fsspec.filesystem("vault", **KEY).pipe(f"{vault}/t.csv", b"id,a,b\n1,2,3\n2,3,4\n3,5,4\n")
     given = {"ids": "id", "storage_options": KEY}

@@ -146,6 +146,7 @@ def assert_nothing_else(store) -> None:
         assert [path.name for path in place.folder.parent.iterdir()] == [place.name]
 
 
+@pytest.mark.slow
 def test_the_old_or_the_new_one_is_there_wherever_a_writer_is_stopped(faults, store):
     save_arrays(store, {"coef": np.zeros(3)}, {"number": 0})
 
@@ -164,6 +165,7 @@ def test_the_old_or_the_new_one_is_there_wherever_a_writer_is_stopped(faults, st
     assert_nothing_else(store)
 
 
+@pytest.mark.slow
 def test_rows_are_added_to_a_store_that_is_read_meanwhile(faults, store):
     old = write_dataset(store, X, X[:, 0])
 
@@ -229,6 +231,7 @@ def test_a_store_with_its_arrays_in_the_root_is_read_and_replaced_at_a_url(tmp_p
     assert_nothing_else(store)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "spelled",
     [

@@ -85,6 +85,7 @@ LITTLE_MEMORY = 19_300
 GRIDS = st.tuples(st.integers(1, 25), st.integers(1, 12))
 
 
+@pytest.mark.slow
 @given(
     shape=st.tuples(st.integers(1, 12), st.integers(1, 8)),
     chain=st.lists(GRIDS, min_size=2, max_size=4),
@@ -102,6 +103,7 @@ def test_any_chain_of_grids_keeps_all_bits(shape, chain, dtype, memory_bytes):
         same(dataset, first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory_bytes", [LITTLE_MEMORY, None])
 def test_tall_blocks_become_wide_ones_and_back(tmp_path, memory_bytes):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 2))
@@ -136,6 +138,7 @@ def categorical(store) -> Dataset:
     return ingest(frame, store, "late", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("rows", [7, 60, 300])
 def test_rows_that_are_whole_keep_all_bits(tmp_path, make, rows):
@@ -153,6 +156,7 @@ def test_rows_that_are_whole_keep_all_bits(tmp_path, make, rows):
             assert type(block) is type(other)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
 def test_rows_that_are_whole_are_not_cut(tmp_path, make, layout):
@@ -180,6 +184,7 @@ def stopping_after(n):
     return listen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", "memory"])
 def test_it_goes_on_wherever_it_was_stopped(tmp_path, place):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
@@ -218,6 +223,7 @@ open_dataset(sys.argv[1]).repartition(
 """
 
 
+@pytest.mark.slow
 def test_it_goes_on_after_sigkill(tmp_path):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     arguments = [str(tmp_path / "a.zarr"), str(tmp_path / "b.zarr")]
@@ -237,6 +243,7 @@ def test_it_goes_on_after_sigkill(tmp_path):
     assert not list(tmp_path.glob(".b.zarr*"))
 
 
+@pytest.mark.slow
 def test_it_goes_on_after_the_last_block_too(tmp_path, monkeypatch):
     """Killed between sealing the draft and moving it."""
     first = write(tmp_path / "a.zarr")
@@ -258,6 +265,7 @@ def stopped(first, store, *arguments, **keywords):
         first.repartition(store, *arguments, callbacks=[stopping_after(2)], **keywords)
 
 
+@pytest.mark.slow
 def test_other_arguments_are_refused_or_begin_anew(tmp_path):
     first = write(tmp_path / "a.zarr")
     stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4))
@@ -267,6 +275,7 @@ def test_other_arguments_are_refused_or_begin_anew(tmp_path):
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a.zarr", "b.zarr"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", "memory"])
 def test_a_source_that_changed_is_not_mixed_with_what_it_was(tmp_path, place):
     store = MemoryStore() if place == "memory" else tmp_path / "b.zarr"
@@ -278,6 +287,7 @@ def test_a_source_that_changed_is_not_mixed_with_what_it_was(tmp_path, place):
     same(changed.repartition(store, "vertical", (-1, 4), overwrite=True), changed)
 
 
+@pytest.mark.slow
 def test_overwriting_goes_on_too_and_the_old_store_stays_until_then(tmp_path):
     first, old = write(tmp_path / "a.zarr"), write(tmp_path / "b.zarr", seed=1)
     uid = old.uid
@@ -291,6 +301,7 @@ def test_overwriting_goes_on_too_and_the_old_store_stays_until_then(tmp_path):
     same(second, first)
 
 
+@pytest.mark.slow
 def test_other_memory_keeps_the_blocks_that_are_written(tmp_path):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     arguments = (tmp_path / "b.zarr", "horizontal", (10, -1))
@@ -305,6 +316,7 @@ def test_other_memory_keeps_the_blocks_that_are_written(tmp_path):
 # -- on a cluster ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_workers_copy(tmp_path, client):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     second = first.repartition(tmp_path / "b.zarr", "horizontal", (50, -1))
@@ -313,6 +325,7 @@ def test_workers_copy(tmp_path, client):
         first.repartition(tmp_path / "c.zarr", "horizontal", memory_bytes=1_000)
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_killed_in_the_middle(tmp_path, client):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     pids = list(client.run(os.getpid).values())
@@ -329,6 +342,7 @@ def test_a_worker_that_is_killed_in_the_middle(tmp_path, client):
     assert len(events) > 2
 
 
+@pytest.mark.slow
 def test_a_store_in_memory_is_filled_by_this_process(tmp_path, client):
     first = write(tmp_path / "a.zarr")
     store = MemoryStore()
@@ -377,6 +391,7 @@ def test_memory_that_makes_no_sense(memory_bytes):
 # -- bad input ------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [
@@ -413,6 +428,7 @@ def test_a_source_that_disappears_in_the_middle(tmp_path):
         open_dataset(tmp_path / "b.zarr")
 
 
+@pytest.mark.slow
 def test_a_full_disk_and_then_more_room(tmp_path):
     first = write(tmp_path / "a.zarr")
     usual = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -428,6 +444,7 @@ def test_a_full_disk_and_then_more_room(tmp_path):
 # -- progress -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shown", [True, False])
 def test_a_bar_on_stderr_where_it_is_wanted(tmp_path, capfd, monkeypatch, shown):
     monkeypatch.setattr("dask_dml._data.zarr.rechunk.DELAY_S", 0.0)

@@ -107,10 +107,12 @@ def test_nobody_waits_for_a_slow_member_whose_rows_count_as_much(rows):
     assert bounded_s > 3.0 * late_s
 
 
+@pytest.mark.slow
 def test_late_changes_of_a_very_slow_member_do_no_harm(rows):
     assert rows.play(5, block_s=[0.02, 0.02, 0.02, 2.0])[0] < 1e-3
 
 
+@pytest.mark.slow
 def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
     """The mean gap of several seeds, since that of one is random, while it still falls fast."""
     options = {"has_datagrams": True, "latency_s": 0.0}
@@ -119,6 +121,7 @@ def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
     assert np.all(lossy <= [whole[0], 1.2 * whole[1]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_datagrams", [False, True])
 def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
     for seed in range(20):
@@ -126,12 +129,14 @@ def test_members_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
         assert rows.play(**faults, has_datagrams=has_datagrams)[0] < 1e-3, seed
 
 
+@pytest.mark.slow
 def test_key_ranges_have_hosts_of_their_own_that_may_be_lost(rows):
     for seed in range(10):
         faults = {"seed": seed, "strikes": seed % 5, "is_quantised": seed % 2 == 1}
         assert rows.play(**faults, max_range_size=2)[0] < 1e-3, seed
 
 
+@pytest.mark.slow
 def test_rounded_changes_end_as_near_the_optimum(rows):
     for options in ({}, {"has_datagrams": True, "loss": 0.05}):
         gaps = [rows.play(seed=seed, is_quantised=True, **options)[0] for seed in range(4)]

@@ -45,6 +45,7 @@ def rows():
     return Rows(LogisticLoss())
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_a_slow_member(rows):
     _, result = rows.play()
     slow, late = rows.play(block_s=[0.02, 0.02, 0.02, 0.2])
@@ -68,16 +69,18 @@ def check_schedules(rows, seeds):
         assert rows.gap(result) < 1e-8, seed
 
 
+@pytest.mark.slow
 def test_members_that_are_killed_or_stopped_change_no_optimum(rows):
     check_schedules(rows, range(40))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_fits_end_under_ten_thousand_schedules(rows):
     check_schedules(rows, range(40, 10_040))
 
 
+@pytest.mark.slow
 def test_a_journal_gives_the_same_bits_on_another_number_of_members(rows):
     for seed in range(5):
         _, first = rows.play(seed=seed, strikes=2)
@@ -89,6 +92,7 @@ def test_a_journal_gives_the_same_bits_on_another_number_of_members(rows):
             np.testing.assert_array_equal(again.arrays["point"], first.arrays["point"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [LogisticLoss(), PoissonLoss()])
 def test_steps_that_go_too_far_are_taken_back(loss):
     """Where the curvature is almost 0, steps are so long that the next losses overflow."""
@@ -100,6 +104,7 @@ def test_steps_that_go_too_far_are_taken_back(loss):
     assert rows.gap(result) < 1e-8
 
 
+@pytest.mark.slow
 def test_a_member_goes_on_if_its_duplicate_dies(rows):
     assigned = [[*range(6)], [*range(6, N_BLOCKS)]]
     for seed in range(40):

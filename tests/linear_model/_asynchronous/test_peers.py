@@ -36,6 +36,7 @@ def many():
     return Rows(LogisticLoss(), 16, 3_200)
 
 
+@pytest.mark.slow
 def test_sixteen_peers_with_unlike_rows_agree_on_the_optimum_within_40_rounds(many):
     counts = Rows(PoissonLoss(), 16, 3_200)
     for rows in (many, counts):
@@ -44,12 +45,14 @@ def test_sixteen_peers_with_unlike_rows_agree_on_the_optimum_within_40_rounds(ma
         assert result.values["n_rounds"] <= 40
 
 
+@pytest.mark.slow
 def test_a_ring_takes_more_rounds_to_the_same_optimum(many):
     result = many.begin(many.fit(mixing="metropolis")).play()
     assert many.gap(result) < 1e-8
     assert result.values["n_rounds"] > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["d-psgd", "plain"])
 def test_other_rules_stop_near_the_optimum_if_rows_are_unlike(many, rule):
     result = many.begin(many.fit(rule=rule)).play()
@@ -102,11 +105,12 @@ def check_schedules(rows, seeds):
         assert rows.gap(training.play()) < 1e-8, seed
 
 
+@pytest.mark.slow
 def test_peers_that_are_killed_or_stopped_change_no_optimum(few):
     check_schedules(few, range(200))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_peers_end_under_ten_thousand_schedules(few):
     check_schedules(few, range(200, 10_200))

@@ -63,6 +63,7 @@ def assert_same_sums(found, expected):
     np.testing.assert_allclose(found.gradient, expected.gradient, atol=1e-12 * scale, rtol=1e-11)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     n=st.one_of(st.integers(0, 700), st.just(5001)),

@@ -95,6 +95,7 @@ def rows():
     return X, y, rng.exponential(size=90)
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(folds=st.lists(st.integers(0, 3), min_size=90, max_size=90))
 def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):

@@ -82,6 +82,7 @@ def assert_close(found, expected):
             np.testing.assert_allclose(mine, theirs, rtol=1e-12, atol=1e-12 * (1.0 + largest))
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     n=st.integers(0, 700),
@@ -104,6 +105,7 @@ def test_compiled_sums_are_those_of_numpy(
     assert_close(block_statistics(request, X, y, w), reference_statistics(request, X, y, w))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("p", [255, 256, 257, 1000])
 def test_wide_blocks(p):
     for loss, order in product((LogisticLoss(), MultinomialLoss(3), LOSSES[-1]), (1, 2)):
@@ -113,6 +115,7 @@ def test_wide_blocks(p):
         assert_close(mine, reference_statistics(request, X, y, weight))
 
 
+@pytest.mark.sampled(33)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("score", [-1e8, -1e4, -800.0, -40.0, -1.0, 0.0, 1.0, 40.0, 800.0, 1e8])
 def test_scores_of_any_size_give_the_loss_of_numpy(loss, score):
@@ -281,7 +284,7 @@ def hash_sums(cpu=None):
 
 
 @pytest.mark.slow  # every function is compiled anew
-@pytest.mark.parametrize("cpu", ["generic", "haswell"])
+@pytest.mark.parametrize("cpu", ["generic", pytest.param("haswell", marks=pytest.mark.exhaustive)])
 def test_bits_are_the_same_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def test_a_trimmed_mean_weighs_blocks_by_their_rows():
     np.testing.assert_allclose(mean, (3 * 1.0 + 1 * 5.0) / 4)
 
 
+@pytest.mark.slow
 def test_gradients_of_many_columns_need_no_matrix():
     """Words have a million columns, and a square matrix of them no room."""
     blocks = tuple(Statistics(10, 1.0, np.full((1, 10**6), float(i)), None) for i in range(4))

@@ -68,6 +68,7 @@ def solve_both(owners, tol=1e-10):
     return plain, n_plain, owners.solve(BlockNewton(owners.goal(tol))), len(owners.asked)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize("sizes", [(10, 10, 10), (40, 25, 60)])
 def test_similar_columns_of_an_owner_take_fewer_rounds_than_lbfgs(loss, sizes):
@@ -121,6 +122,7 @@ def test_preconditioners_are_formed_at_trial_points_and_rarely():
     assert {ask.preconditioner_point.tobytes() for ask in owners.asked} <= trials
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alike", [0.0, 0.9])
 def test_blocks_of_more_columns_than_rows_take_about_as_many_rounds_as_lbfgs(alike):
     owners = Owners(LogisticLoss(), (40,) * 8, n=120, alike=alike)
@@ -143,6 +145,7 @@ def test_constant_and_equal_columns_do_no_harm(loss):
     assert state.value - owners.optimum() <= 1e-8 * state.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.0, 1e6])
 def test_any_fixed_positive_definite_preconditioner_works(factor):
     owners = Owners(LogisticLoss(), (5, 5))
@@ -156,6 +159,7 @@ def test_any_fixed_positive_definite_preconditioner_works(factor):
     assert state.value - best <= 1e-8 * best
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     seed=st.integers(0, 10_000),

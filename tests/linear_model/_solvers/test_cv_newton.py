@@ -78,6 +78,7 @@ class Folds:
         return (value - case.sums(case.solve(solver).point).value) / value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("tol", [1e-4, 1e-10])
 @pytest.mark.parametrize(

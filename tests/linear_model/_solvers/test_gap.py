@@ -81,6 +81,7 @@ def test_the_least_eigenvalue_is_not_overestimated(seed, size, condition, is_def
     assert min(0.8 * values[0], values[0]) - rounding <= found <= values[0] + rounding
 
 
+@pytest.mark.slow
 @given(st.integers(0, 200), st.floats(-8.0, 0.5), st.floats(-4.0, 1.0), st.integers(2, 4))
 def test_no_gap_of_a_log_loss_is_above_its_bounds(seed, size, strength, n_classes):
     rng = np.random.default_rng(seed)

@@ -37,6 +37,7 @@ def solve_from(seed, n_classes, away, is_stored=False):
     return state, (value - case.sums(optimum).value) / value
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     seed=st.integers(0, 10_000),

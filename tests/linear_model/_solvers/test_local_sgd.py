@@ -30,6 +30,7 @@ def case_of(loss):
     return Case(loss, X, TARGETS[loss], intercept=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", TARGETS, ids=lambda loss: type(loss).__name__)
 def test_the_optimum_is_found(loss):
     case = case_of(loss)

@@ -68,6 +68,7 @@ class Correlated(Case):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize(
     ("n", "p", "share", "ratio", "intercept"),
@@ -84,6 +85,7 @@ def test_coefficients_are_those_of_proximal_newton(n, p, share, ratio, loss, int
     np.testing.assert_array_equal(found == 0.0, expected == 0.0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("loss", LOSSES, ids=lambda loss: type(loss).__name__)
 @pytest.mark.parametrize("share", [0.3, 0.03])
 def test_with_an_intercept_a_few_more_gradients_certify_the_result(loss, share):
@@ -93,6 +95,7 @@ def test_with_an_intercept_a_few_more_gradients_certify_the_result(loss, share):
     assert (state.value - case.optimum().value) / state.value <= state.gap <= 1e-8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [LogisticLoss(), SquaredLoss()], ids=repr)
 def test_many_columns_take_few_rounds(loss):
     case = Correlated(loss, 1_000, 3_000, 0.1, intercept=False)
@@ -102,6 +105,7 @@ def test_many_columns_take_few_rounds(loss):
     assert len(case.asked) < 100
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     seed=st.integers(0, 10_000),
@@ -129,6 +133,7 @@ def test_no_gap_is_below_the_true_one(seed, loss, share, ratio, multiplier, p):
     assert np.all(np.diff(values) <= 1e-13 * abs(values[0]))
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     seed=st.integers(0, 10_000),
@@ -168,6 +173,7 @@ def test_constant_and_equal_columns_do_not_change_the_optimum():
     assert state.point[-1] == 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tol", [0.0, 1e-18])
 def test_it_stops_where_only_rounding_is_left(tol):
     case = Correlated(SquaredLoss(), 300, 30, 0.02, intercept=False)

@@ -27,6 +27,7 @@ def made(n, p, n_informative=8, seed=0):
     return X, scores + rng.normal(size=n), scores + rng.logistic(size=n) > 0.0
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     seed=st.integers(0, 10_000),
@@ -58,6 +59,7 @@ def test_a_gap_by_the_hessian_of_some_columns_is_not_below_the_true_one(
         assert np.isnan(state.gap) or state.gap <= 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_logistic", [False, True])
 def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(is_logistic):
     X, y, label = made(30_000, 170)
@@ -77,6 +79,7 @@ def least_squares_objective(model, X, y, alpha, ratio):
     return left + alpha * (ratio * absolute + (1.0 - ratio) / 2.0 * squares)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shape", [(3_000, 200), (80, 400)])
 @pytest.mark.parametrize(
     ("share", "ratio", "fit_intercept"),
@@ -96,6 +99,7 @@ def test_wide_least_squares_agree_with_scikit_learn(shape, share, ratio, fit_int
     np.testing.assert_array_equal(model.coef_ == 0.0, np.abs(expected.coef_) < 1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("C", [0.003, 3.0])
 def test_wide_logistic_regression_agrees_with_scikit_learn(C):
     X, _, y = made(1_500, 180)
@@ -109,6 +113,7 @@ def test_wide_logistic_regression_agrees_with_scikit_learn(C):
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=2e-5)
 
 
+@pytest.mark.slow
 def test_wide_data_takes_few_passes():
     X, y, label = made(70_000, 160)
     for model, target in ((Lasso(alpha=0.1), y), (LogisticRegression(1e-3, l1_ratio=1.0), label)):

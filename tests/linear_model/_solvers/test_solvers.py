@@ -121,6 +121,7 @@ SAMPLING = {
 BY_GRADIENTS = {"lbfgs", "block-newton", "proximal-lbfgs", "gd"}
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS)
@@ -135,6 +136,7 @@ def test_every_solver_reaches_the_optimum(name, loss, intercept):
         assert state.gap <= 1e-10
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", sorted(BY_GRADIENTS - {"gd"}))
 def test_gradients_lead_on_where_rounding_hides_the_decrease(name, loss):
@@ -156,6 +158,7 @@ RANDOM = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["newton", "lbfgs, newton", "subsampled newton"])
 @settings(max_examples=40)
 @given(loss=st.sampled_from(LOSSES), tol=st.sampled_from([1e-2, 1e-8]), **RANDOM)
@@ -164,6 +167,7 @@ def test_the_gap_is_never_below_the_true_one(name, tol, **drawn):
     case.check_gaps(SOLVERS[name](case.goal(tol=tol, max_iter=500)))
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     loss=st.sampled_from(LOSSES[:2]),
@@ -211,6 +215,7 @@ def test_least_squares_of_nearly_equal_columns_has_a_true_gap_or_none(distance):
         assert np.isnan(state.gap)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("factor", [100.0, -1e4])
 @pytest.mark.parametrize("loss", LOSSES[:2], ids=repr)
 def test_newton_recovers_from_a_bad_start(loss, factor):
@@ -265,6 +270,7 @@ def test_a_solver_stops_if_no_trial_goes_down(name):
     np.testing.assert_array_equal(state.point, first.point)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
 @pytest.mark.parametrize("name", SOLVERS | SAMPLING)
 def test_a_state_that_is_stored_in_each_round_leads_to_the_same_bits(name, loss):

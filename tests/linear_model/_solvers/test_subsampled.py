@@ -18,6 +18,7 @@ from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_
 GOAL = Goal(1e-8, 100, 1.0, np.ones(4), np.zeros(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deviation", [2.0, 20.0])
 def test_wide_data_takes_few_hessians_to_the_optimum(deviation):
     rng = np.random.default_rng(0)
@@ -39,6 +40,7 @@ def test_wide_data_takes_few_hessians_to_the_optimum(deviation):
     np.testing.assert_allclose(model.coef_, reference.coef_, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_independent_columns_take_no_hessian():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(12_000, 400))

@@ -61,6 +61,7 @@ def objective(model, rows=X):
     return losses.sum() + 0.5 * float(np.sum(model.coef_**2))
 
 
+@pytest.mark.sampled(2)
 def test_a_trimmed_mean_ends_near_the_optimum(ten_workers):
     runtime = dml.Runtime(client="local", aggregation="trimmed-mean")
     model = LogisticRegression(runtime=runtime).fit(*BLOCKS)
@@ -88,6 +89,7 @@ def test_blocks_that_are_too_small_for_a_trimmed_mean_are_named():
         model.fit(rows, target)
 
 
+@pytest.mark.slow
 def test_a_sum_names_the_workers_that_disagree(ten_workers):
     names = r"worker-3 \(blocks 3\) disagree.* worker-7 \(blocks 7\) disagree.*trimmed-mean"
     model = LogisticRegression(runtime=dml.Runtime(client="local"))
@@ -100,6 +102,7 @@ def test_a_sum_names_the_workers_that_disagree(ten_workers):
     assert set(model.faults_["worker"]) == {f"worker-{number}" for number in WRONG}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("model", "match"),
     [

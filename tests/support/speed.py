@@ -1,0 +1,87 @@
+"""A pytest plugin that keeps `make test` short.
+
+`make test` runs the tests that are not marked `slow`. This plugin marks most cases of a `sampled`
+test as slow, fails a long test that has no mark, and has each kernel compiled by one process only.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+import pytest
+from filelock import FileLock
+
+from dask_dml._matrix.kernels import jit
+
+# An unmarked test should take about a second. The limits leave room for a slow and busy machine.
+MAX_CPU_S, MAX_WALL_S = 10.0, 40.0
+
+
+class Compilations:
+    """Wraps the compilation of kernels, and adds up the time that it takes."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._compile = folder, jit._compile
+        self.cpu_s = self.wall_s = 0.0
+
+    def __call__(self, function, *args, **kwargs):
+        cpu_s, wall_s = time.thread_time(), time.perf_counter()
+        # A process that needs a kernel which another is compiling waits, and then loads it.
+        with FileLock(self._folder / f"{function.__module__}.{function.__name__}.lock"):
+            kernel = self._compile(function, *args, **kwargs)
+        self.cpu_s += time.thread_time() - cpu_s
+        self.wall_s += time.perf_counter() - wall_s
+        return kernel
+
+
+COMPILATIONS = pytest.StashKey[Compilations]()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def compile_once(pytestconfig, tmp_path_factory):
+    folder = tmp_path_factory.getbasetemp()
+    is_worker = hasattr(pytestconfig, "workerinput")  # pytest-xdist's workers share the parent
+    compilations = pytestconfig.stash[COMPILATIONS] = Compilations(
+        folder.parent if is_worker else folder
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(jit, "_compile", compilations)
+        yield
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items):
+    cases = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("exhaustive"):
+            item.add_marker("slow")
+        elif (mark := item.get_closest_marker("sampled")) and not item.get_closest_marker("slow"):
+            cases[item.nodeid.partition("[")[0], mark.args[0]].append(item)
+    for (_, n_kept), group in cases.items():
+        kept = np.linspace(0, len(group) - 1, n_kept).round()
+        for index, item in enumerate(group):
+            if index not in kept:
+                item.add_marker("slow")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    compilations = item.config.stash[COMPILATIONS]
+
+    def read_clocks():
+        return time.process_time() - compilations.cpu_s, time.perf_counter() - compilations.wall_s
+
+    start = read_clocks()
+    result = yield
+    cpu_s, wall_s = np.subtract(read_clocks(), start)
+    if (cpu_s > MAX_CPU_S or wall_s > MAX_WALL_S) and not item.get_closest_marker("slow"):
+        pytest.fail(
+            f"this test took {wall_s:.0f} s ({cpu_s:.0f} s of CPU) without compilation, and the "
+            f"limits are {MAX_WALL_S:.0f} s and {MAX_CPU_S:.0f} s: make it faster, or mark it with "
+            "@pytest.mark.slow",
+            pytrace=False,
+        )
+    return result
