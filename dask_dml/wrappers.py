@@ -19,13 +19,13 @@ import scipy.sparse
 from dask.delayed import delayed
 from dask.utils import M
 from sklearn.base import BaseEstimator, ClassifierMixin, MetaEstimatorMixin, RegressorMixin, clone
+from sklearn.exceptions import NotFittedError
 from sklearn.metrics import check_scoring
 from sklearn.model_selection import GridSearchCV
-from sklearn.pipeline import Pipeline
+from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.utils import check_random_state, get_tags
-from sklearn.utils._set_output import _safe_set_output
 from sklearn.utils.metaestimators import available_if
-from sklearn.utils.validation import _is_fitted, check_is_fitted
+from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
 from dask_dml._base.runtime import Runtime
@@ -138,8 +138,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
-        for model in (self.estimator, self._model):
-            _safe_set_output(model, transform=transform)
+        # A pipeline configures those of its steps that are transformers, and skips the others.
+        make_pipeline(self.estimator, self._model).set_output(transform=transform)
         return self
 
     @property
@@ -161,7 +161,11 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return super().__getattribute__(name)  # raises the usual error
 
     def __sklearn_is_fitted__(self) -> bool:
-        return bool(_is_fitted(self._model))
+        try:
+            check_is_fitted(self._model)
+        except NotFittedError:
+            return False
+        return True
 
     def __sklearn_tags__(self) -> Any:
         return super().__sklearn_tags__() if self.estimator is None else get_tags(self.estimator)

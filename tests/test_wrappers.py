@@ -24,6 +24,7 @@ from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder
 from support.bits import same_bits
+from support.oracles import translated
 
 import dask_dml as dml
 from dask_dml.errors import DataError, IncompatibleError
@@ -133,7 +134,7 @@ def test_a_model_of_categories_predicts_several_targets():
 @pytest.mark.parametrize(
     "model",
     [
-        GridSearchCV(LogisticRegression(), {"C": [1.0]}, scoring="roc_auc", cv=2),
+        GridSearchCV(LogisticRegression(), translated(C=[1.0]), scoring="roc_auc", cv=2),
         GridSearchCV(LogisticRegression(), {}, scoring=["f1", "recall"], refit="recall", cv=2),
         make_pipeline(PCA(), PoissonRegressor()),
     ],

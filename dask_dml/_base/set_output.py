@@ -16,8 +16,8 @@ import numpy as np
 import pandas as pd
 from scipy.sparse import issparse
 from sklearn.base import TransformerMixin
-from sklearn.utils._set_output import ADAPTERS_MANAGER, _get_output_config
 
+from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_output_library
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._data.dtypes import as_pandas
@@ -43,7 +43,7 @@ class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ign
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(auto_wrap_output_keys=None, **options)
-        cls._sklearn_auto_wrap_output_keys = {"transform"}  # `set_output` is unavailable without it
+        enable_set_output(cls)
         for name in {"transform", "fit_transform"} & vars(cls).keys():
             setattr(cls, name, _wrap_output(vars(cls)[name]))
 
@@ -73,7 +73,7 @@ def in_container(output: Any, X: Any, transformer: Any) -> Any:
         return output
     is_sparse = isinstance(output, CategoricalBlock) or issparse(getattr(output, "_meta", output))
     is_sparse |= getattr(transformer, "sparse_output", False) is True
-    requested = _get_output_config("transform", transformer)["dense"]
+    requested = get_output_library(transformer)
     if isinstance(output, EncodedRows) and X is not None:
         output.encoding = replace(
             output.encoding, is_of_frame=is_of_frame(X) or requested != "default"
@@ -91,7 +91,7 @@ def like_rows(output: Any, X: Any, transformer: Any, names: Any = None) -> Any:
     if library == "pyarrow":
         table = like_rows(output, as_pandas(X), transformer, names)
         return type(X).from_pandas(table, preserve_index=False)
-    if library not in ADAPTERS_MANAGER.adapters:
+    if library not in get_frame_adapters():
         return output
     return _to_frame(
         output, X, library, transformer.get_feature_names_out() if names is None else names
@@ -100,7 +100,7 @@ def like_rows(output: Any, X: Any, transformer: Any, names: Any = None) -> Any:
 
 def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
     """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy."""
-    adapter = ADAPTERS_MANAGER.adapters[library]
+    adapter = get_frame_adapters()[library]
     if adapter.is_supported_container(output):
         return output
     names = [*names]  # a plain list lets pandas choose its own string dtype

@@ -63,7 +63,7 @@ _FRACTION = click.FloatRange(0.0, 1.0)
 # Only some estimators have these parameters. Each is mapped to its option type and help text.
 PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
     "C": (_POSITIVE, "Inverse regularisation strength of classifiers and linear-svr, usually 1."),
-    "alpha": (_NOT_NEGATIVE, "Regularisation strength of regressors."),
+    "alpha": (_NOT_NEGATIVE, "Regularisation strength; for logistic-regression, it is 1 / C."),
     "l1_ratio": (_FRACTION, "Fraction of the L1 norm in the elastic net penalty."),
     "quantile": (_FRACTION, "Quantile that quantile-regression predicts; by default the median."),
     "power": (click.FLOAT, "Variance power for tweedie-regression."),

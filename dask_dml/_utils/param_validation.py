@@ -176,15 +176,23 @@ def names_without_effect(estimator: Any) -> frozenset[str]:
     return frozenset(each.name for each in fields(estimator) if _NO_EFFECT in each.metadata)
 
 
+def is_unset(value: Any) -> bool:
+    """Return whether a value is scikit-learn's placeholder for a deprecated parameter."""
+    return isinstance(value, str) and value == "deprecated"
+
+
 def check_parameters(estimator: Any) -> None:
     """Validate an estimator's parameters against their type annotations.
 
     Annotations are matched by name. `bool`, `Literal` and the numeric types defined in this module
-    are checked, each optionally with ``| None``.
+    are checked, each optionally with ``| None`` or ``| Literal["deprecated"]``.
     """
     for parameter in fields(estimator):
         name, value = parameter.name, getattr(estimator, parameter.name)
-        kind, has_none, _ = str(parameter.type).partition(" | None")
+        kind, has_sentinel, _ = str(parameter.type).partition(" | Literal['deprecated']")
+        if has_sentinel and is_unset(value):
+            continue
+        kind, has_none, _ = kind.partition(" | None")
         if kind == "bool":
             check_choice(estimator, name, True, False)
         elif kind.startswith("Literal["):

@@ -20,7 +20,7 @@ import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
-from sklearn.utils.validation import _check_feature_names, check_is_fitted
+from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.persistence import Storable
@@ -475,7 +475,8 @@ class Estimator(Storable):
         try:
             # Pass an empty DataFrame with the same columns, because slicing a Dask DataFrame would
             # compute a partition.
-            _check_feature_names(self, pd.DataFrame(columns=columns), reset=False)
+            empty = pd.DataFrame(columns=columns)
+            validate_data(self, empty, reset=False, skip_check_array=True, ensure_2d=False)
         except ValueError as error:
             advice = f"Give {type(self).__name__} the columns it was fitted on. {_LAST_STEP}"
             raise DataError(f"{str(error).rstrip()}\n{advice}") from None

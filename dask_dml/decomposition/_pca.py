@@ -13,12 +13,12 @@ import numpy as np
 import sklearn.decomposition
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin
-from sklearn.decomposition._pca import _infer_dimension
 from sklearn.utils import check_random_state
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.set_output import RowTransformer, like_rows
+from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import map_rows, mean_of_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
@@ -367,7 +367,7 @@ class PCA(_Decomposition):
         )
         wanted = self.n_components if n_known is None else n_known
         if wanted == "mle":
-            wanted = _infer_dimension(squares / (n_rows - 1), n_rows)
+            wanted = infer_dimension(squares / (n_rows - 1), n_rows)
         elif wanted is None:
             wanted = min(n_rows, len(squares)) - (self.svd_solver == "arpack")
         elif not isinstance(wanted, Integral):

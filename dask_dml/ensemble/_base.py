@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.metrics import accuracy_score, r2_score
 from sklearn.utils import check_random_state
-from sklearn.utils.validation import _check_monotonic_cst, check_is_fitted
+from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._data.columns.category_codes import (
     FrameCategories,
@@ -321,7 +322,7 @@ class TreeEstimator(RunParameters, Estimator):
         """Validate `monotonic_cst`, and return it in the binner's feature order."""
         if self.monotonic_cst is None:
             return np.zeros(len(binner.columns), np.int64)
-        given = _check_monotonic_cst(self, self.monotonic_cst)
+        given = check_monotonic_cst(self, self.monotonic_cst)
         constraints: NDArray[np.int64] = given[binner.columns].astype(np.int64)
         if n_outputs > 1:
             raise IncompatibleError(

@@ -24,6 +24,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
+from dask_dml._compat.sklearn import enable_set_output
 from dask_dml._data.dask_frames import FrameEncoding
 from dask_dml._utils.param_validation import (
     Count,
@@ -156,9 +157,7 @@ class TextEmbedder(  # type: ignore[call-arg]
         return vars(self) | {"model": str(self.model)}
 
 
-# This enables `set_output` without scikit-learn's wrappers around `transform` and `fit_transform`,
-# which would compute lazy results.
-TextEmbedder._sklearn_auto_wrap_output_keys = {"transform"}
+enable_set_output(TextEmbedder)
 
 
 class Model:

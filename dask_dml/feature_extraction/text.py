@@ -23,6 +23,13 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import SavedWhole
+from dask_dml._compat.sklearn import (
+    check_vocabulary,
+    get_tfidf_transformer,
+    prepare_vectorizer,
+    set_tfidf_transformer,
+    validate_params,
+)
 from dask_dml._data.columns.summaries import sum_partitions
 from dask_dml._data.compute import run_sum
 from dask_dml._data.dask_arrays import delayed_chunks
@@ -176,10 +183,7 @@ class _WordCounter(_Vectorizer):
         if self.vocabulary is not None:
             sklearn_text.CountVectorizer.fit_transform(self, [])
         else:
-            self._validate_params()
-            self._validate_ngram_range()
-            self._validate_vocabulary()
-            self._warn_for_unused_params()
+            prepare_vectorizer(self)
             self.build_analyzer()
         if self.fixed_vocabulary_ and not self._has_weights:
             return None
@@ -220,7 +224,7 @@ class _WordCounter(_Vectorizer):
         """Learn the term weights; this does nothing unless a subclass overrides it."""
 
     def _empty_block(self) -> Any:
-        self._check_vocabulary()
+        check_vocabulary(self)
         return csr_matrix((0, len(self.vocabulary_)), dtype=self.dtype)
 
 
@@ -260,15 +264,17 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
     _has_weights = True
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        self._check_params()
         names = ("norm", "use_idf", "smooth_idf", "sublinear_tf")
-        self._tfidf = TfidfTransformer(**{name: getattr(self, name) for name in names})
+        set_tfidf_transformer(
+            self, TfidfTransformer(**{name: getattr(self, name) for name in names})
+        )
         return super()._learn(documents)
 
     def _fit_idf(self, word_counts: _Words) -> None:
         words = sorted(self.vocabulary_, key=self.vocabulary_.__getitem__)
         documents = np.array([word_counts.documents[word] for word in words])
-        self._tfidf._fit_idf(documents, sum(word_counts.lengths), self._empty_block().dtype)
+        transformer = get_tfidf_transformer(self)
+        transformer._fit_idf(documents, sum(word_counts.lengths), self._empty_block().dtype)
 
     def _empty_block(self) -> Any:
         check_is_fitted(self)
@@ -298,7 +304,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         if not rows.is_lazy:
             super().fit(X)
             return self
-        self._validate_params()
+        validate_params(self)
         counts = rows.features().rechunk({1: -1})
         count = delayed(_count_documents, pure=False)
         totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()])

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 from scipy.special import logsumexp
 from sklearn.base import clone
 from sklearn.inspection import permutation_importance
-from sklearn.utils import _safe_indexing
 from sklearn.utils.validation import has_fit_parameter
 
+from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.dtypes import category_name, default_names, factorise
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._test_pass import MISSING, FittedSteps, Sample
@@ -302,7 +302,7 @@ def _make_replicates(
             break
         rows = np.random.default_rng(seed).integers(0, n_rows, n_rows)
         try:
-            replicate = deepcopy(start).fit(_safe_indexing(encoded, rows), y[rows], **options)
+            replicate = deepcopy(start).fit(safe_indexing(encoded, rows), y[rows], **options)
         except (ValueError, ArithmeticError):  # the resample may have only one class
             continue
         if _is_warm_newton(replicate):

@@ -20,9 +20,10 @@ from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 from sklearn.base import is_classifier
-from sklearn.utils import _safe_indexing, check_consistent_length
+from sklearn.utils import check_consistent_length
 
 from dask_dml._base.runtime import Runtime
+from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.columns.category_codes import as_table
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.compute import run
@@ -241,7 +242,7 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
         given = None if weight is None else weight[part]
-        outcome: _Outcome = test(len(starts), start, _safe_indexing(X, part), y[part], given)
+        outcome: _Outcome = test(len(starts), start, safe_indexing(X, part), y[part], given)
         return outcome
 
     with ThreadPoolExecutor(n_cores()) as pool:
@@ -280,7 +281,7 @@ def _test_part(
         is_known &= is_known_class(steps.last.classes_, y)
     excluded = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
     if len(excluded):
-        X, y = _safe_indexing(X, is_known), y[is_known]
+        X, y = safe_indexing(X, is_known), y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
         return None, excluded
@@ -317,7 +318,7 @@ def _test_part(
     ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
-    like, table = _safe_indexing(X, slice(1)), table[chosen].iloc[kept]
+    like, table = safe_indexing(X, slice(1)), table[chosen].iloc[kept]
     return _Part(scored, groups, times, ranks[kept], table, y[kept], like), excluded
 
 

@@ -47,6 +47,8 @@ _OTHER_SOLVERS = {
     "admm": "auto",
     "gradient_descent": "gd",
     "proximal_grad": "auto",
+    "newton-cd": "auto",
+    "newton-cd-gram": "auto",
     "newton-cg": "newton",
     "newton-cholesky": "newton",
     "cholesky": "auto",

@@ -16,6 +16,7 @@ from dask_dml._loss import losses
 from dask_dml._utils.param_validation import (
     AtLeastOne,
     Finite,
+    Fraction,
     NotNegative,
     OpenFraction,
     Positive,
@@ -46,15 +47,20 @@ _CONVEX_SOLVERS = ("newton", "block-newton", "gd", "sgd")
 
 @with_parameters
 class _GeneralisedLinear(SolverParameters, LinearRegressor):
-    """Base class for GLMs, which minimise half the mean unit deviance plus an L2 penalty.
+    """Base class for GLMs, which minimise half the mean unit deviance plus a penalty.
 
     Parameters
     ----------
     alpha : float
-        Strength of the L2 penalty. Must be non-negative.
+        Strength of the penalty. Must be non-negative.
+    l1_ratio : float
+        The elastic-net mixing parameter. The penalty is ``l1_ratio * |coef|_1 + (1 - l1_ratio) / 2
+        * |coef|^2``, so the default of 0 gives an L2 penalty. Other values need the Hessian of all
+        features, whose size is quadratic in their number.
     """
 
     alpha: NotNegative = 1.0
+    l1_ratio: Fraction = 0.0
     verbose: Any = no_effect(0)
 
     # Only `TweedieRegressor` exposes these as parameters.
@@ -89,8 +95,14 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
     def _strength(self, summary: DataSummary) -> float:
         return float(self.alpha)
 
+    @property
+    def _needs_newton(self) -> tuple[str, str] | None:
+        requirement = "l1_ratio", "lacks the proximal step that an L1 penalty needs"
+        return requirement if self.l1_ratio else None
+
     def _formulate(self, summary: DataSummary) -> Problem:
-        loss, penalty = self._deviance(), L2Penalty(self._strength(summary))
+        loss, strength, ratio = self._deviance(), self._strength(summary), float(self.l1_ratio)
+        penalty = ElasticNetPenalty(strength * (1.0 - ratio), strength * ratio)
         if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
         return Problem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
@@ -129,10 +141,10 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
 
 @with_parameters
 class PoissonRegressor(_GeneralisedLinear):
-    r"""Poisson regression with a log link and an L2 penalty.
+    r"""Poisson regression with a log link and an L2, L1 or elastic-net penalty.
 
-    Minimises ``sum_i s_i * (exp(z_i) - y_i z_i + y_i log(y_i) - y_i) / sum_i s_i + alpha / 2 *
-    |coef|^2``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
+    Minimises ``sum_i s_i * (exp(z_i) - y_i z_i + y_i log(y_i) - y_i) / sum_i s_i + alpha *
+    penalty``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
     prediction. The intercept is not penalised.
 
     Examples
@@ -155,7 +167,7 @@ class PoissonRegression(PoissonRegressor):
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive. Ignored if ``alpha`` is given.
+        Inverse of the regularisation strength. Must be positive. Give either `C` or `alpha`.
 
     Examples
     --------
@@ -168,16 +180,24 @@ class PoissonRegression(PoissonRegressor):
     alpha: NotNegative | None = None  # type: ignore[assignment]
     C: PositiveOrInf = 1.0
 
+    def _check_arguments(self) -> None:
+        super()._check_arguments()
+        if self.alpha is not None and self.C != 1.0:
+            raise IncompatibleError(
+                f"{type(self).__name__}(C={self.C!r}, alpha={self.alpha!r}): both set the strength "
+                "of the penalty; give only one of them"
+            )
+
     def _strength(self, summary: DataSummary) -> float:
         return 1.0 / (self.C * summary.weight) if self.alpha is None else float(self.alpha)
 
 
 @with_parameters
 class GammaRegressor(_GeneralisedLinear):
-    r"""Gamma regression with a log link and an L2 penalty.
+    r"""Gamma regression with a log link and an L2, L1 or elastic-net penalty.
 
-    Minimises ``sum_i s_i * (z_i + y_i exp(-z_i) - log(y_i) - 1) / sum_i s_i + alpha / 2 *
-    |coef|^2``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
+    Minimises ``sum_i s_i * (z_i + y_i exp(-z_i) - log(y_i) - 1) / sum_i s_i + alpha *
+    penalty``, where ``s_i`` is the sample weight and ``z_i = x_i coef + intercept`` is the raw
     prediction. The intercept is not penalised.
 
     Examples
@@ -194,10 +214,9 @@ class GammaRegressor(_GeneralisedLinear):
 
 @with_parameters
 class TweedieRegressor(_GeneralisedLinear):
-    r"""Generalised linear model with a Tweedie distribution and an L2 penalty.
+    r"""Generalised linear model with a Tweedie distribution and an L2, L1 or elastic-net penalty.
 
-    Minimises half the mean unit deviance plus ``alpha / 2 * |coef|^2``; the intercept is not
-    penalised.
+    Minimises half the mean unit deviance plus ``alpha * penalty``; the intercept is not penalised.
 
     Parameters
     ----------
@@ -229,6 +248,12 @@ class TweedieRegressor(_GeneralisedLinear):
             raise IncompatibleError(
                 f"TweedieRegressor(power={self.power!r}): there is no such distribution; use a "
                 "power of at most 0, or at least 1"
+            )
+        if not self._has_gap_bound() and self.l1_ratio:
+            raise IncompatibleError(
+                f"TweedieRegressor(power={self.power!r}, link={self.link!r}, "
+                f"l1_ratio={self.l1_ratio!r}): this objective may be non-convex, but an L1 penalty "
+                "requires convexity; use l1_ratio=0, or link='auto' and a power of 0 or from 1 to 2"
             )
         if not self._has_gap_bound() and self.solver in _CONVEX_SOLVERS:
             raise IncompatibleError(

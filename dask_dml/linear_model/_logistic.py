@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from dataclasses import field
+from numbers import Integral
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -13,7 +14,14 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
-from dask_dml._utils.param_validation import Fraction, PositiveOrInf, no_effect, with_parameters
+from dask_dml._utils.param_validation import (
+    Fraction,
+    NotNegative,
+    PositiveOrInf,
+    is_unset,
+    no_effect,
+    with_parameters,
+)
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import ask
 from dask_dml.errors import IncompatibleError
@@ -33,6 +41,12 @@ from dask_dml.linear_model._solvers.protocol import SolverState
 
 # The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
+
+
+def _reciprocal(values: Any) -> Any:
+    """Convert alpha to C or C to alpha; ``alpha=0`` and ``C=inf`` both mean no penalty."""
+    with np.errstate(divide="ignore", over="ignore"):
+        return 1.0 / np.abs(np.asarray(values, np.float64))  # `abs` turns -0.0 into 0.0.
 
 
 class LogisticClassifier(LinearClassifier):
@@ -72,7 +86,11 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty.
+        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty. If it is
+        not given, it is ``1 / alpha``. scikit-learn 1.10 deprecates it; here both are supported.
+    alpha : float
+        Regularisation strength, ``1 / C``. Must be non-negative; 0 means no penalty. Give either
+        `alpha` or `C`.
     l1_ratio : float
         The elastic-net mixing parameter. The penalty is ``l1_ratio * |coef|_1 + (1 - l1_ratio) *
         0.5 * |coef|^2``.
@@ -98,28 +116,39 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
 
     _advice: ClassVar[dict[str, str]] = {
         NO_OPTIMUM: "The classes are separable, completely or in part, so the coefficients diverge "
-        "without a penalty; set C to a finite number"
+        "without a penalty; set C to a finite number, or alpha > 0"
     }
 
-    C: PositiveOrInf = field(default=1.0, kw_only=False)
+    C: PositiveOrInf | Literal["deprecated"] = field(default="deprecated", kw_only=False)
+    alpha: NotNegative = 1.0
     l1_ratio: Fraction | None = 0.0
     class_weight: Any = None
     penalty: Literal["l1", "l2", "elasticnet", "deprecated"] | None = "deprecated"
-    dual: bool = no_effect(False)
-    intercept_scaling: float = no_effect(1)
+    dual: bool | Literal["deprecated"] = no_effect(False)
+    intercept_scaling: float | Literal["deprecated"] = no_effect(1)
     random_state: Any = no_effect(None)
     verbose: Any = no_effect(0)
     n_jobs: int | None = no_effect(None)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
+        if not is_unset(self.C) and self.alpha != 1.0:
+            raise IncompatibleError(
+                f"{type(self).__name__}(C={self.C!r}, alpha={self.alpha!r}): both set the strength "
+                "of the penalty, as alpha = 1 / C; give only one of them"
+            )
         ratio, message = self.l1_ratio, ""
-        if self.penalty is None and self.C not in (1.0, np.inf):
+        if self.penalty is None and self._given_C not in (1.0, np.inf):
             message = "Setting penalty=None will ignore the C and l1_ratio parameters"
         elif ratio and self.penalty in _RATIOS and ratio != _RATIOS[self.penalty]:
             message = f"Inconsistent values: penalty={self.penalty} with l1_ratio={ratio}"
         if message:
-            warnings.warn(f"{message}: use only l1_ratio and C", UserWarning, stacklevel=3)
+            warnings.warn(f"{message}: use only l1_ratio and C or alpha", UserWarning, stacklevel=3)
+
+    @property
+    def _given_C(self) -> float:  # noqa: N802
+        """The inverse regularisation strength, whether it was given as `C` or as `alpha`."""
+        return float(_reciprocal(self.alpha) if is_unset(self.C) else self.C)
 
     @property
     def _ratio(self) -> float:
@@ -136,7 +165,9 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         self.n_iter_ = np.array([self.n_iter_], dtype=np.int32)
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        return self._problem(np.inf if self.penalty is None else self.C, self._ratio, summary)
+        return self._problem(
+            np.inf if self.penalty is None else self._given_C, self._ratio, summary
+        )
 
 
 # Resampling the data would change the objective by about n_coefficients / n_samples. The per-fold
@@ -168,9 +199,12 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
 
     Parameters
     ----------
+    alphas : int or list of float
+        Values of alpha to try, where 0 means no penalty. An integer gives that many values from 1e4
+        to 1e-4 on a logarithmic scale.
     Cs : int or list of float
-        Values of C to try, where ``inf`` means no penalty. An integer gives that many values from
-        1e-4 to 1e4 on a logarithmic scale.
+        Values of ``C = 1 / alpha`` to try instead, where ``inf`` means no penalty. An integer means
+        the same as for `alphas`. Give either `alphas` or `Cs`.
     l1_ratios : sequence of float
         Values of `l1_ratio` to try with every C.
     cv : int, splitter, iterable or None
@@ -180,9 +214,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     scoring : str or None
         "accuracy", "neg_log_loss" or "neg_brier_score", or for binary targets also "roc_auc",
         "average_precision" or "f1". None means accuracy. The model with the highest mean score over
-        the folds is selected, with ties going to the first C. Scores use the sample weights but not
-        the class weights. "roc_auc" and "average_precision" collect all predictions in this
-        process, which takes 8 bytes per sample and penalty.
+        the folds is selected, with ties going to the first C. Scores use the sample weights but,
+        unlike in scikit-learn 1.10, not the class weights. "roc_auc" and "average_precision"
+        collect all predictions in this process, which takes 8 bytes per sample and penalty.
     tol : float
         Tolerance on the relative optimality gap of the final model, which is fitted on all samples.
     path_tol : float or None
@@ -194,8 +228,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     class_weight : dict, "balanced" or None
         Class weights used in training. "balanced" uses the class frequencies of the whole dataset.
     refit : bool
-        Whether to refit on all samples. If False, the coefficients, `C_` and `l1_ratio_` are
-        averaged over the best model of each fold, and `gap_` is NaN.
+        Whether to refit on all samples. If False, the coefficients, `l1_ratio_` and `alpha_` (or
+        `C_`, if `Cs` is given) are averaged over the best model of each fold, and `gap_` is NaN.
     penalty : {"l1", "l2", "elasticnet"} or None
         Deprecated: use `l1_ratios`.
     use_legacy_attributes : bool
@@ -205,9 +239,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
 
     Attributes
     ----------
-    C_, l1_ratio_ : float
+    alpha_, C_, l1_ratio_ : float
         The selected values.
-    Cs_, l1_ratios_ : ndarray
+    alphas_, Cs_, l1_ratios_ : ndarray
         The values that were tried.
     scores_ : ndarray of shape (n_folds, n_l1_ratios, n_cs)
     coefs_paths_ : ndarray of shape (n_folds, n_l1_ratios, n_cs, n_classes, n_features [+ 1])
@@ -225,7 +259,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     1.0
     """
 
-    Cs: Any = 10
+    alphas: Any = 10
+    Cs: Any = "deprecated"
     l1_ratios: Sequence[float] = (0.0,)
     cv: Any = None
     scoring: str | None = None
@@ -233,25 +268,36 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     class_weight: Any = None
     refit: bool = True
     penalty: Literal["l1", "l2", "elasticnet", "deprecated"] | None = "deprecated"
-    use_legacy_attributes: Literal[True, False, "warn"] = False
+    use_legacy_attributes: Literal[True, False, "warn", "deprecated"] = False
     solver: str = "auto"
-    dual: bool = no_effect(False)
-    intercept_scaling: float = no_effect(1.0)
+    dual: bool | Literal["deprecated"] = no_effect(False)
+    intercept_scaling: float | Literal["deprecated"] = no_effect(1.0)
     random_state: Any = no_effect(None)
     verbose: Any = no_effect(0)
     n_jobs: int | None = no_effect(None)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        self._values()
+        if not is_unset(self.Cs) and not (isinstance(self.alphas, Integral) and self.alphas == 10):
+            raise IncompatibleError(
+                f"LogisticRegressionCV(Cs={self.Cs!r}, alphas={self.alphas!r}): both list the "
+                "penalties to try, as alpha = 1 / C; give only one of them"
+            )
+        self._strengths()
         self._ratios()
         self._scorer()
 
-    def _values(self) -> Array:
+    def _strengths(self) -> tuple[Array, Array]:
+        """Return the values of alpha to try, and the corresponding values of C."""
         if self.penalty is None:
-            return np.array([np.inf])
-        values = read_penalties("LogisticRegressionCV", "Cs", self.Cs, allow_zero=False)
-        return np.logspace(-4, 4, values) if isinstance(values, int) else values
+            return np.array([0.0]), np.array([np.inf])
+        by_alpha = is_unset(self.Cs)
+        parameter = "alphas" if by_alpha else "Cs"
+        given = getattr(self, parameter)
+        values = read_penalties("LogisticRegressionCV", parameter, given, allow_zero=by_alpha)
+        if isinstance(values, int):
+            return np.logspace(4, -4, values), np.logspace(-4, 4, values)
+        return (values, _reciprocal(values)) if by_alpha else (_reciprocal(values), values)
 
     def _ratios(self) -> Array:
         name = "LogisticRegressionCV"
@@ -277,8 +323,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
                 f"LogisticRegressionCV(scoring={self.scoring!r}) is for two classes, and y has "
                 f"{len(summary.classes)}: use 'accuracy' or 'neg_log_loss'"
             )
-        ratios = self._ratios().tolist()
-        problems = [self._problem(C, ratio, summary) for C in self._values() for ratio in ratios]
+        (_, Cs), ratios = self._strengths(), self._ratios().tolist()
+        problems = [self._problem(C, ratio, summary) for C in Cs for ratio in ratios]
         statistical = problems[0].n_coordinates / summary.n_rows
         tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * statistical)
         return problems, self._scorer(), tol
@@ -292,14 +338,18 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
             coef, intercept = paths[..., :-1], paths[..., -1]
             intercept = intercept - coef @ solver.problems[0].center
             paths = np.concatenate([coef, intercept[..., None]], -1)
-        self.Cs_, self.l1_ratios_ = self._values(), self._ratios()
+        (self.alphas_, self.Cs_), self.l1_ratios_ = self._strengths(), self._ratios()
         # `_formulate_grid` orders the models by C first, then by l1_ratio.
         shape = (len(paths), len(self.Cs_), len(self.l1_ratios_))
         self.scores_: Any = state.scores.reshape(shape).swapaxes(1, 2)
         self.coefs_paths_: Any = paths.reshape(*shape, *paths.shape[2:]).swapaxes(1, 2)
         best = state.best if self.refit else state.scores.argmax(axis=1)
         C_index, ratio_index = np.divmod(best, shape[2])
-        self.C_: Any = float(np.mean(self.Cs_[C_index]))
+        alpha, C = np.mean(self.alphas_[C_index]), np.mean(self.Cs_[C_index])
+        if not self.refit:  # As in scikit-learn, the parameter that was given is averaged.
+            alpha, C = (alpha, _reciprocal(alpha)) if is_unset(self.Cs) else (_reciprocal(C), C)
+        self.alpha_: Any = float(alpha)
+        self.C_: Any = float(C)
         self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
         self.n_iter_: Any = state.joint.n_iter[solver.scored].reshape(shape).swapaxes(1, 2)
 
@@ -307,7 +357,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         fold_n_iter = self.n_iter_
         super()._set_solutions(outcomes)
         self.n_iter_ = fold_n_iter
-        if self.use_legacy_attributes:
+        if self.use_legacy_attributes and not is_unset(self.use_legacy_attributes):
             self._use_legacy_attributes()
 
     def _use_legacy_attributes(self) -> None:
@@ -323,7 +373,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         self.scores_ = dict.fromkeys(labels, scores)
         self.coefs_paths_ = dict(zip(labels, paths, strict=True))
         self.C_, self.l1_ratio_ = np.full(n_outputs, self.C_), np.full(n_outputs, self.l1_ratio_)
-        self.n_iter_ = n_iter
+        self.alpha_, self.n_iter_ = np.full(n_outputs, self.alpha_), n_iter
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
         if self.refit:

@@ -36,7 +36,7 @@ from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 
 # Candidates can share passes if they differ only in these parameters.
 _PENALTIES: dict[type, tuple[str, ...]] = {
-    LogisticRegression: ("C", "l1_ratio"),
+    LogisticRegression: ("C", "alpha", "l1_ratio"),
     Ridge: ("alpha",),
     Lasso: ("alpha",),
     ElasticNet: ("alpha", "l1_ratio"),

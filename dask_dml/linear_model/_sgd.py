@@ -15,11 +15,10 @@ import numpy as np
 from scipy.special import expit
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state
-from sklearn.utils._param_validation import Interval, validate_parameter_constraints
 from sklearn.utils.metaestimators import available_if
-from sklearn.utils.multiclass import _check_partial_fit_first_call
 
 from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, TargetEncoder
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
@@ -335,8 +334,7 @@ class _StochasticDescent(LinearEstimator):
         name = type(self).__name__
         # This import is deferred because it is slow.
         sklearn_class = getattr(import_module("sklearn.linear_model"), self._sklearn_name)
-        constraints = sklearn_class._parameter_constraints | _OUR_CONSTRAINTS
-        validate_parameter_constraints(constraints, self.get_params(deep=False), name)
+        validate_params_like(self, sklearn_class, _OUR_CONSTRAINTS)
         Estimator._check_arguments(self)
         rate, message = self.learning_rate, ""
         if is_partial and self.early_stopping:
@@ -434,7 +432,7 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
                 "cannot know the class frequencies in advance: pass a dict of weights, for example "
                 "from sklearn.utils.class_weight.compute_class_weight on a subsample"
             )
-        _check_partial_fit_first_call(self, classes)
+        check_partial_fit_first_call(self, classes)
         return self._partial_fit(X, y, sample_weight)
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, TargetEncoder]:

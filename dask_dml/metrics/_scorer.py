@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from copy import copy
 from functools import partial, wraps
 from typing import Any
 
 import dask.array as da
 import sklearn.metrics
 from dask.delayed import delayed
-from sklearn.metrics._scorer import _MultimetricScorer, _PassthroughScorer, _Scorer
 from sklearn.utils.metadata_routing import get_routing_for_object
 
 from dask_dml._base.interop import to_memory
+from dask_dml._compat.sklearn import (
+    ScorerWrapper,
+    get_metric,
+    get_scorers,
+    is_passthrough_scorer,
+    with_metric,
+    with_scorers,
+)
 from dask_dml._data.conversion import compute_columns, compute_known_columns
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 
@@ -57,9 +63,8 @@ def get_scorer(scoring: Any) -> Any:
     1.0
     """
     scorer = sklearn.metrics.get_scorer(scoring)
-    # For a name, scikit-learn returns a copy of its scorer, which is safe to modify.
-    if isinstance(scoring, str):
-        scorer._score_func = accept_lazy_inputs(scorer._score_func)
+    if isinstance(scoring, str) and (metric := get_metric(scorer)) is not None:
+        return with_metric(scorer, accept_lazy_inputs(metric))
     return scorer
 
 
@@ -85,20 +90,20 @@ def is_standard_scorer(scorer: Any) -> bool:
     The metrics of scikit-learn and of this package depend only on the values of the targets,
     predictions and weights, not on their container types.
     """
-    if type(scorer) is _MultimetricScorer:
-        return all(map(is_standard_scorer, scorer._scorers.values()))
-    if type(scorer) is not _Scorer:
-        return type(scorer) is _PassthroughScorer
+    if scorers := get_scorers(scorer):
+        return all(map(is_standard_scorer, scorers.values()))
+    if (metric := get_metric(scorer)) is None:
+        return is_passthrough_scorer(scorer)
     # The globals identify where a function was defined. `__module__` does not, because a user's
     # decorator copies it from the metric that it wraps.
-    functions = scorer._score_func, inspect.unwrap(scorer._score_func)
+    functions = metric, inspect.unwrap(metric)
     modules = (getattr(each, "__globals__", {}).get("__name__", "") for each in functions)
     return all(name.startswith(("sklearn.", "dask_dml.")) for name in modules)
 
 
 def uses_only_predictions(scorer: Any) -> bool:
     """Return whether a scorer uses X only to predict, like the scorers from `make_scorer`."""
-    return type(scorer) is _Scorer
+    return get_metric(scorer) is not None
 
 
 def adapt_to_lazy_data(scorer: Any) -> Any:
@@ -107,16 +112,12 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     A metric receives the targets, predictions and metadata in memory, while the estimator still
     predicts from lazy features. A callable ``scorer(estimator, X, y)`` receives X in memory too.
     """
-    if type(scorer) is _PassthroughScorer:
+    if is_passthrough_scorer(scorer):
         return scorer
-    if type(scorer) is _MultimetricScorer:
-        adapted = copy(scorer)
-        adapted._scorers = {n: adapt_to_lazy_data(each) for n, each in scorer._scorers.items()}
-        return adapted
-    if uses_only_predictions(scorer):
-        adapted, metric = copy(scorer), scorer._score_func
-        adapted._score_func = wraps(metric)(partial(_call_metric, metric))
-        return adapted
+    if scorers := get_scorers(scorer):
+        return with_scorers(scorer, {n: adapt_to_lazy_data(each) for n, each in scorers.items()})
+    if (metric := get_metric(scorer)) is not None:
+        return with_metric(scorer, wraps(metric)(partial(_call_metric, metric)))
     return _InMemoryScorer(scorer)
 
 
@@ -129,19 +130,11 @@ def _call_in_memory(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
     return function(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
 
 
-class _InMemoryScorer:
+class _InMemoryScorer(ScorerWrapper):
     """A scorer wrapper that loads the data into memory, and forwards metadata requests."""
 
-    def __init__(self, scorer: Any) -> None:
-        self._scorer = scorer
-
     def __call__(self, *args: Any, **metadata: Any) -> Any:
-        return _call_in_memory(self._scorer, *args, **metadata)
-
-    def _accept_sample_weight(self) -> bool:
-        if hasattr(self._scorer, "_accept_sample_weight"):
-            return bool(self._scorer._accept_sample_weight())
-        return "sample_weight" in inspect.signature(self._scorer).parameters
+        return _call_in_memory(self.scorer, *args, **metadata)
 
     def get_metadata_routing(self) -> Any:
-        return get_routing_for_object(self._scorer)
+        return get_routing_for_object(self.scorer)

@@ -19,9 +19,9 @@ from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
 from numpy.typing import NDArray
-from sklearn.metrics._scorer import _BaseScorer, _PassthroughScorer
 
 from dask_dml._compat.distributed import run_without_waiting
+from dask_dml._compat.sklearn import get_scorer_settings, is_passthrough_scorer
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import current_workers, run, using_cluster
 from dask_dml._data.conversion import unwrap_array, warn_of_order
@@ -264,11 +264,9 @@ def _checkpoint_key(value: Any) -> Any:
         return {name: _checkpoint_key(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
         return [*map(_checkpoint_key, value)]
-    if isinstance(value, _BaseScorer):
-        return _checkpoint_key(
-            [value._score_func, value._sign, value._kwargs, value._response_method]
-        )
-    if isinstance(value, _PassthroughScorer):
+    if settings := get_scorer_settings(value):
+        return _checkpoint_key(settings)
+    if is_passthrough_scorer(value):
         return "score"
     if isinstance(value, type):
         return repr(value)

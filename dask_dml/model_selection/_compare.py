@@ -13,9 +13,9 @@ import pandas as pd
 from sklearn.base import clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
-from sklearn.utils import _safe_indexing
 
 from dask_dml._base.interop import takes_lazy_data, to_memory
+from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml.errors import DataError, IncompatibleError
@@ -133,7 +133,7 @@ def _compare(
             elif rows.is_lazy:
                 model = ParallelPostFit(model)
             parts = [
-                (_safe_indexing(X, part), None if y is None else _safe_indexing(y, part))
+                (safe_indexing(X, part), None if y is None else safe_indexing(y, part))
                 for part in indices
             ]
             try:

@@ -30,16 +30,24 @@ from numpy.typing import NDArray
 from sklearn import get_config
 from sklearn.base import clone
 from sklearn.metrics import get_scorer
-from sklearn.metrics._scorer import _PassthroughScorer
-from sklearn.model_selection._validation import _fit_and_score, _score
 from sklearn.pipeline import Pipeline
-from sklearn.utils import _safe_indexing, get_tags
+from sklearn.utils import get_tags
 from sklearn.utils.parallel import Parallel, delayed
-from sklearn.utils.validation import _check_method_params, _num_samples
 
 from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._base.interop import takes_lazy_data
 from dask_dml._compat.joblib import active_backend
+from dask_dml._compat.sklearn import (
+    fit_and_score,
+    get_scorers,
+    has_callbacks,
+    index_metadata,
+    is_fit_and_score,
+    is_passthrough_scorer,
+    num_samples,
+    safe_indexing,
+    score_fitted,
+)
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text
@@ -92,15 +100,14 @@ class _Fit:
     estimator: Any
     X: Any
     y: Any
-    options: dict[str, Any]  # arguments of `_fit_and_score`
+    options: dict[str, Any]  # arguments of `fit_and_score`
 
     def run(self) -> dict[str, Any]:
         """Fit and score the candidate on its own, with scikit-learn's code."""
         options = self.options | dict(zip(("train", "test"), self.split, strict=True))
         if open_rows(self.X).is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
-        result: dict[str, Any] = _fit_and_score(self.estimator, self.X, self.y, **options)
-        return result
+        return fit_and_score(self.estimator, self.X, self.y, **options)
 
     def raise_error(self) -> None:
         """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
@@ -129,7 +136,7 @@ class _Fit:
             is_standard_scorer(options["scorer"])
             and not options.get("return_estimator")
             and options["verbose"] <= 1  # at higher levels, each fit prints its result
-            and not getattr(options.get("caller"), "_skl_callbacks", None)
+            and not has_callbacks(options.get("caller"))
             and "steps" not in self.parameters
             # With metadata routing, any pipeline step may have requested the metadata, under any
             # name.
@@ -167,7 +174,7 @@ class _Fit:
         scorer, ignored = self.options["scorer"], ("callbacks", "checkpoint", "runtime")
         given = sorted(estimator.get_params().items())
         settings = [(name, v) for name, v in given if name.rpartition("__")[2] not in ignored]
-        return [type(estimator), settings, getattr(scorer, "_scorers", scorer), *self.split]
+        return [type(estimator), settings, get_scorers(scorer) or scorer, *self.split]
 
     def _configure(self, parameters: Mapping[str, Any]) -> Any:
         estimator = clone(self.estimator)
@@ -186,7 +193,7 @@ class _Job:
     def fit(self) -> _Fit | None:
         """The fit that this job runs, or None if the job is not a single fit of a search."""
         (function, rows, options), *others = self.batch.items
-        if others or getattr(function, "function", None) is not _fit_and_score:
+        if others or not is_fit_and_score(function):
             return None
         estimator, X, y = rows
         return _Fit(estimator, X, y, options)
@@ -326,7 +333,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
     weight = own_weight if fit_params.get(weight_name) is None else fit_params[weight_name]
     score_weight = (options["score_params"] or {}).get("sample_weight")
-    if score_weight is None and type(options["scorer"]) is _PassthroughScorer and not steps:
+    if score_weight is None and is_passthrough_scorer(options["scorer"]) and not steps:
         score_weight = own_weight
     if (
         options["return_train_score"]
@@ -342,7 +349,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
 
     def score(fitted: Any, X: Any, y: Any, weights: Any) -> Any:
         params = {} if score_weight is None else {"sample_weight": weights}
-        return _score(fitted, X, y, options["scorer"], params, options["error_score"])
+        return score_fitted(fitted, X, y, options["scorer"], params, options["error_score"])
 
     metric = _summed_metric(options["scorer"]) if score_weight is weight else None
     models = [fit.build_steps(fit.parameters)[1] for fit in candidates.values()]
@@ -395,15 +402,13 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | 
     }
     try:
         used = np.union1d(train, test)
-        if len(used) < _num_samples(X):
-            overrides = {
-                name: _check_method_params(X, each, used) for name, each in overrides.items()
-            }
-            X, y = (None if each is None else _safe_indexing(each, used) for each in (X, y))
+        if len(used) < num_samples(X):
+            overrides = {name: index_metadata(X, each, used) for name, each in overrides.items()}
+            X, y = (None if each is None else safe_indexing(each, used) for each in (X, y))
             train, test = np.searchsorted(used, train), np.searchsorted(used, test)
         if steps:
-            target = None if y is None else _safe_indexing(y, train)
-            X = clone(Pipeline(steps)).fit(_safe_indexing(X, train), target).transform(X)
+            target = None if y is None else safe_indexing(y, train)
+            X = clone(Pipeline(steps)).fit(safe_indexing(X, train), target).transform(X)
         (X,) = stack.enter_context(cache_data(X))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
@@ -434,7 +439,7 @@ def _split_key(fit: _Fit) -> tuple[int, int]:
 
 def _summed_metric(scorer: Any) -> str | None:
     """Return the name of a standard scorer if its score is a sum over rows."""
-    if type(scorer) is _PassthroughScorer:
+    if is_passthrough_scorer(scorer):
         return "score"
     known = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
     return known.get(repr(scorer))

@@ -18,13 +18,16 @@ from dask.delayed import Delayed
 from joblib import parallel_config
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
-from sklearn.model_selection._search import BaseSearchCV
-from sklearn.model_selection._validation import _enforce_prediction_order
-from sklearn.utils import _safe_indexing, check_random_state
+from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
-from sklearn.utils.validation import _num_samples
 
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml._compat.sklearn import (
+    get_search_base,
+    num_samples,
+    pad_missing_classes,
+    safe_indexing,
+)
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warned_once
@@ -43,6 +46,8 @@ from dask_dml.metrics._scorer import adapt_to_lazy_data
 from dask_dml.model_selection._cache import ResultStore, cache_data
 from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
 from dask_dml.wrappers import ParallelPostFit
+
+BaseSearchCV: Any = get_search_base()
 
 # Hyperband trains every model on at least this many samples, if the training set has them.
 _MIN_SAMPLES = 100
@@ -476,17 +481,17 @@ def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: 
             estimator, X, y, scoring=_skip_scoring, **settings, **options
         )
     tests = [*map(as_indices, fits["indices"]["test"])]
-    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(_num_samples(X))):
+    if not np.array_equal(np.sort(np.concatenate(tests)), np.arange(num_samples(X))):
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
     classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
     parts = []
     for fitted, test in zip(fits["estimator"], tests, strict=True):
-        (part,) = to_memory(getattr(fitted, method)(_safe_indexing(X, test)))
+        (part,) = to_memory(getattr(fitted, method)(safe_indexing(X, test)))
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None:  # a training fold may lack some classes
             columns = np.searchsorted(classes, fitted.classes_)
-            part = _enforce_prediction_order(columns, part, len(classes), method)
+            part = pad_missing_classes(columns, part, len(classes), method)
         parts.append(part)
     return stack_rows(parts)[np.argsort(np.concatenate(tests))]
 

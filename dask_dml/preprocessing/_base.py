@@ -17,7 +17,6 @@ To add a transformer:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any, Self
@@ -35,6 +34,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
+from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._data.columns.summaries import TableSummary, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array
@@ -59,7 +59,6 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 
-_PLAIN_OUTPUT = {"transform": "default"}
 # A transformed table is kept in full as a surrogate sample only up to this many values.
 _MAX_SURROGATE_VALUES = 2**21
 
@@ -193,14 +192,8 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             return in_container(self._fit_transform_table(X, y), given, self)
-        config = vars(self).get("_sklearn_output_config")
-        self._sklearn_output_config = _PLAIN_OUTPUT
-        try:
+        with default_output(self):
             result = super().fit_transform(X, y, **options)
-        finally:
-            del self._sklearn_output_config
-            if config is not None:
-                self._sklearn_output_config = config
         return in_container(result, given, self)
 
     def transform(self, X: Any, **options: Any) -> Any:
@@ -225,7 +218,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             self._reject_options(options)
             result = self._transform_table(X)
         else:
-            result = self._without_output_config()._transform_rows(X, **options)
+            result = with_default_output(self)._transform_rows(X, **options)
         return in_container(result, given, self)
 
     @available_if(lambda self: hasattr(super(), "inverse_transform"))
@@ -275,12 +268,6 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         """Return the dtype of the result of `inverse_transform` for lazy input."""
         return float_type(X.dtypes if is_dask_frame(X) else [X.dtype])
 
-    def _without_output_config(self) -> Self:
-        """Return a copy that ignores `set_output` and is not affected by a later refit."""
-        plain = copy(self)
-        plain._sklearn_output_config = _PLAIN_OUTPUT
-        return plain
-
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
         """Fit to a lazy table, and return it with its surrogate sample and partition lengths."""
         table = self._learn(table, y)
@@ -292,7 +279,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
 
     def _transform_table(self, before: FrameEncoding) -> Any:
         """Transform each partition when it is computed."""
-        step = self._without_output_config()
+        step = with_default_output(self)  # A later refit does not affect this copy.
         frame = self._select(before.frame) if before.is_raw else before.frame
         empty = self._empty_output(before.dtype)
         row_nbytes = max_row_nbytes(empty)

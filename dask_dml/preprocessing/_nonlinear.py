@@ -13,7 +13,7 @@ import dask.array as da
 import numpy as np
 import sklearn.preprocessing
 from sklearn.base import BaseEstimator, TransformerMixin
-from sklearn.utils.validation import check_array
+from sklearn.utils.validation import check_array, has_fit_parameter
 
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.dask_arrays import map_rows
@@ -97,11 +97,23 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
 
     _sources = None
 
+    # Metadata routing reads this signature, so it has weights only if scikit-learn's does (1.10).
+    if has_fit_parameter(sklearn.preprocessing.QuantileTransformer, "sample_weight"):
+
+        def fit(  # type: ignore[override]
+            self, X: Any, y: Any = None, sample_weight: Any = None
+        ) -> Self:
+            """Compute the quantiles. ``sample_weight`` is only supported for in-memory data."""
+            return super().fit(X, y, sample_weight=sample_weight)
+
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]
         # scikit-learn may have subsampled the rows again, so use the whole sample instead.
         sample = X.sampled_rows.to_numpy(np.float64)
-        self.quantiles_ = np.nanpercentile(sample, 100 * self.references_, axis=0)
+        whole = sklearn.preprocessing.QuantileTransformer(
+            n_quantiles=self.n_quantiles_, subsample=None
+        )
+        self.quantiles_ = whole.fit(sample).quantiles_
 
 
 class BlockTransformer(TransformerMixin, BaseEstimator):

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
+from dask_dml._compat.sklearn import validate_params, with_default_output
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
     GROUP_COLUMN,
@@ -73,7 +74,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     _needs_target = True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        self._validate_params()
+        validate_params(self)
         self._fit(X.counted, **_OPTIONS)
         labels = X.targets[X.columns[0]]["label"]
         classes = np.unique(np.array(labels.dropna().tolist()))
@@ -97,8 +98,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _sums_by_category(self, X: SurrogateSample) -> list[pd.DataFrame]:
         """Return each column's target statistics, with the ``category`` code (-1 if uncounted).
 
-        As in scikit-learn, values outside user-specified ``categories`` contribute to the first
-        category's statistics, although ``is_known`` is False and they are encoded as the mean.
+        Values outside user-specified ``categories`` are encoded as the mean. Their code is -1 since
+        scikit-learn 1.10; in earlier versions they are counted in the first category.
         """
         codes, is_known = self._transform(X.counted, **_OPTIONS)
         return [
@@ -155,7 +156,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         n_folds, y = self._count_folds(), self._get_target(table, y)
         table = self._fit_table(table, y)
-        X, plain = table.surrogate, self._without_output_config()
+        X, plain = table.surrogate, with_default_output(self)
         if self.classes_ is not None:
             sizes = X.targets[X.columns[0]].groupby("label")["n"].sum()
             if (fewest := int(sizes.min())) < n_folds <= sizes.max():

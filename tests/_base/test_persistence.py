@@ -140,7 +140,7 @@ def test_other_languages_read_a_model_with_zarr_and_json(tmp_path):
     assert said["feature_names"] == ["dep delay", "météo", "x"]
     assert said["classes"]["values"] == [0, 1, 2]
     assert said["n_features"] == 3
-    assert said["parameters"]["C"] == 1.0
+    assert said["parameters"]["alpha"] == 1.0
     group = zarr.open_group(tmp_path / "m.zarr", mode="r")
     coef, intercept = np.asarray(group["coef"]), np.asarray(group["intercept"])
     scores = X @ coef.T + intercept

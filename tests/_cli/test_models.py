@@ -28,6 +28,11 @@ LABELS = np.array(["early", "late", "on time"], dtype=object)
 
 
 class TestFit:
+    def test_alpha_sets_the_penalty_of_logistic_regression(self, stores, tmp_path):
+        call("fit", stores / "two.zarr", "--model", tmp_path / "m.zarr", "--alpha", "4")
+        expected = LogisticRegression(C=0.25).fit(stores / "two.zarr")
+        assert dml.load_model(tmp_path / "m.zarr").coef_.tobytes() == expected.coef_.tobytes()
+
     def test_the_model_is_that_of_the_estimator(self, stores, tmp_path):
         found = call_json(
             "fit", stores / "two.zarr", "--model", tmp_path / "m.zarr", "--C", "0.5",
@@ -107,7 +112,7 @@ class TestFit:
         ("options", "answer"),
         [
             (["--estimator", "Trees"], "use one of .*Ridge.*HistGradientBoostingRegressor"),
-            (["--set", "depth=3"], "a parameter of LogisticRegression, which has C, class_weight"),
+            (["--set", "depth=3"], "a parameter of LogisticRegression, which has C, alpha, class"),
             (["--set", "C"], "use NAME=VALUE"),
         ],
     )
@@ -125,7 +130,7 @@ class TestFit:
         ("estimator", "option", "value"),
         [
             ("ridge", "--C", "1"),
-            ("logistic-regression", "--alpha", "1"),
+            ("linear-svr", "--alpha", "1"),
             ("linear-regression", "--class-weight", "balanced"),
         ],
     )

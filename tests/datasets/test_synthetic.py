@@ -8,6 +8,7 @@ import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import roc_auc_score
+from support.oracles import translated
 
 from dask_dml.datasets import synthetic
 
@@ -103,7 +104,7 @@ def test_tabular_is_a_problem_for_trees_with_categories():
 @pytest.mark.parametrize("score_std", [0.0, 2.0])
 def test_wide_has_the_scores_that_were_asked_for(score_std):
     X, y = values(synthetic.wide(20_000, n_columns=10, score_std=score_std))
-    model = LogisticRegression(C=1e6).fit(X, y)
+    model = LogisticRegression(**translated(C=1e6)).fit(X, y)
     assert np.std(model.decision_function(X)) == pytest.approx(score_std, abs=0.1)
 
 

@@ -14,6 +14,7 @@ import polars as pl
 import scipy.sparse as sp
 from scipy.special import logsumexp, xlogy
 from sklearn import linear_model as reference
+from support.oracles import get_c, translated
 
 from dask_dml import linear_model, preprocessing
 from dask_dml.errors import DaskDMLError
@@ -240,6 +241,11 @@ def objective(name, params, X, y, coef, intercept) -> float | None:
 def check_objective(name, model, X, y, case) -> None:
     """Compare the objective with that of scikit-learn's model, which may be less exact."""
     params, X = model.get_params(), X.astype(float)
+    if name == "LogisticRegression":
+        params["C"] = get_c(model)
+        del params["alpha"]
+    elif name in DEVIANCES and params.pop("l1_ratio"):
+        return  # scikit-learn 1.9 has no L1 penalty for these models
     if y.ndim > 1 or (X.size and np.abs(X).max() > 1e9):
         return  # the scores of such rows are rounded
     y = y if name in CLASSIFIERS else y.astype(float)
@@ -249,7 +255,9 @@ def check_objective(name, model, X, y, case) -> None:
     if found is None or model.tol > 1e-6:
         return
     shared = ("alpha", "C", "fit_intercept", "l1_ratio", "positive")
-    other = getattr(reference, name)(**{key: params[key] for key in shared if key in params})
+    other = getattr(reference, name)(
+        **translated(**{key: params[key] for key in shared if key in params})
+    )
     with np.errstate(all="ignore"):
         try:
             other.fit(X, y)

@@ -56,6 +56,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=600.0, help="0 makes one attempt")
     parser.add_argument("--seed", type=int, default=0, help="of the first attempt; then it rises")
     given = parser.parse_args()
+    sys.path.append(str(Path(__file__).parents[1]))  # for `support`
     attempt = import_module(given.name).attempt
     signal.signal(signal.SIGALRM, raise_timeout)
     seed, failed, end_s = given.seed, [], time.monotonic() + given.seconds

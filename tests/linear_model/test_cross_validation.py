@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 import sklearn.linear_model as sk
 from sklearn.model_selection import GroupKFold, KFold, ShuffleSplit, StratifiedKFold
+from support.oracles import HAS_ALPHA, get_fitted, translated
 
 import dask_dml as dml
 from dask_dml._engine.loop import StageStarted
@@ -29,11 +30,10 @@ def theirs(X, y, weight=None, **arguments):
     settings = {"Cs": CS, "cv": 5, "scoring": "accuracy"} | arguments
     return sk.LogisticRegressionCV(
         l1_ratios=(0.0,),
-        use_legacy_attributes=False,
         solver="newton-cholesky",
         tol=1e-12,
         max_iter=1000,
-        **settings,
+        **translated(**settings, use_legacy_attributes=False),
     ).fit(X, y, sample_weight=weight)
 
 
@@ -48,8 +48,8 @@ def centred(coef):
 
 def assert_alike(mine, other, fits=True):
     np.testing.assert_allclose(mine.scores_, other.scores_, rtol=0, atol=1e-6)
-    np.testing.assert_allclose(mine.Cs_, other.Cs_)
-    assert (mine.C_, mine.l1_ratio_) == (pytest.approx(other.C_), other.l1_ratio_)
+    np.testing.assert_allclose(mine.Cs_, get_fitted(other, "Cs_"))
+    assert (mine.C_, mine.l1_ratio_) == (pytest.approx(get_fitted(other, "C_")), other.l1_ratio_)
     assert mine.coefs_paths_.shape == other.coefs_paths_.shape
     assert mine.coef_.shape == other.coef_.shape
     np.testing.assert_allclose(centred(mine.coef_), centred(other.coef_), rtol=1e-6, atol=1e-6)
@@ -108,9 +108,19 @@ def test_scores_of_two_classes_are_scikit_learns(scoring):
     ],
     ids=str,
 )
+@pytest.mark.filterwarnings(
+    "ignore:divide by zero:RuntimeWarning:sklearn.linear_model._logistic"
+)  # C_ for alpha=0
 def test_arguments_mean_what_they_mean_in_scikit_learn(arguments):
     X, y, weight = classification()
-    mine, other = ours(X, y, weight, **arguments), theirs(X, y, weight, **arguments)
+    # Without a refit, the result depends on whether alpha or C is averaged.
+    arguments = {"Cs": CS} | arguments
+    settings = {"Cs": "deprecated"} | translated(**arguments)
+    mine, other = ours(X, y, weight, **settings), theirs(X, y, weight, **arguments)
+    if HAS_ALPHA and "class_weight" in arguments:
+        # Since 1.10, scikit-learn weights the scores by class too, so only the models are the same.
+        np.testing.assert_allclose(mine.coefs_paths_, other.coefs_paths_, rtol=1e-5, atol=1e-6)
+        return
     assert_alike(mine, other, fits=arguments.get("refit", True))
 
 
@@ -129,12 +139,11 @@ def test_shares_of_the_l1_norm_are_tried_too(n_classes, l1_ratios, scoring, weig
     weight = weight if weighted else None
     settings = {"Cs": L1_CS, "cv": 5, "scoring": scoring, "l1_ratios": l1_ratios}
     other = sk.LogisticRegressionCV(
-        **settings,
+        **translated(**settings, use_legacy_attributes=False),
         solver="saga",
         tol=1e-9,
         max_iter=10_000,
         random_state=0,
-        use_legacy_attributes=False,
     ).fit(X, y, sample_weight=weight)
     mine = ours(X, y, weight, **settings, tol=1e-12)
     assert_alike(mine, other)
@@ -158,12 +167,11 @@ def test_dropped_coefficients_are_exactly_zero():
     settings = {"Cs": [0.02, 0.1], "scoring": "neg_log_loss", "l1_ratios": (1.0,), "cv": 3}
     mine = ours(X, y, fit_intercept=False, tol=1e-12, **settings)
     other = sk.LogisticRegressionCV(
-        **settings,
-        solver="liblinear",
+        **translated(**settings, use_legacy_attributes=False),
+        solver="newton-cd" if HAS_ALPHA else "liblinear",
         fit_intercept=False,
         tol=1e-10,
         max_iter=10_000,
-        use_legacy_attributes=False,
     ).fit(X, y)
     np.testing.assert_allclose(mine.coefs_paths_, other.coefs_paths_, atol=1e-6)
     assert 0.2 < np.mean(mine.coefs_paths_ == 0.0) < 0.8
@@ -332,6 +340,7 @@ def test_a_fold_with_a_constant_target_scores_as_in_scikit_learn():
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("n_classes", [2, 3])
+@pytest.mark.filterwarnings("ignore:The parameter 'use_legacy_attributes' was dep:FutureWarning")
 @pytest.mark.parametrize("is_legacy", [True, False])
 def test_attributes_have_the_types_and_shapes_of_scikit_learns(n_classes, is_legacy):
     rng = np.random.default_rng(6)
@@ -341,11 +350,11 @@ def test_attributes_have_the_types_and_shapes_of_scikit_learns(n_classes, is_leg
     given["use_legacy_attributes"] = is_legacy
     # With some random orders of the rows, saga stops too early.
     options = {"solver": "saga", "max_iter": 10_000, "tol": 1e-8, "random_state": 0}
-    theirs = sk.LogisticRegressionCV(**given, **options).fit(X, y)
+    theirs = sk.LogisticRegressionCV(**translated(**given), **options).fit(X, y)
     model = LogisticRegressionCV(**given).fit(X, y)
     assert np.shape(model.n_iter_) == np.shape(theirs.n_iter_)
     for name in ("C_", "l1_ratio_", "scores_", "coefs_paths_", "Cs_", "l1_ratios_"):
-        found, expected = getattr(model, name), getattr(theirs, name)
+        found, expected = getattr(model, name), get_fitted(theirs, name)
         if isinstance(expected, dict):
             assert list(found) == list(expected)
             found, expected = list(found.values()), list(expected.values())

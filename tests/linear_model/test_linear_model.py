@@ -11,6 +11,7 @@ from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.metrics import mean_poisson_deviance
 from support.models import MODELS, make_data
+from support.oracles import get_c, translated
 
 import dask_dml as dml
 from dask_dml import linear_model
@@ -103,7 +104,8 @@ def classification(kind="dense", n_classes=2, n=600, p=5):
 
 def assert_scikit_learns(model, X, y, weight=None):
     """Compare a logistic regression with scikit-learn's, each coefficient in its own units."""
-    given = {name: getattr(model, name) for name in ("C", "fit_intercept", "class_weight")}
+    given = {name: getattr(model, name) for name in ("fit_intercept", "class_weight")}
+    given |= translated(C=get_c(model))
     expected = sk.LogisticRegression(**given, solver="newton-cholesky", tol=1e-12, max_iter=1000)
     expected.fit(X, y, sample_weight=weight)
     coef, intercept = expected.coef_, expected.intercept_

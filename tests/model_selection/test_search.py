@@ -21,6 +21,7 @@ from sklearn.model_selection import KFold, ShuffleSplit
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.tree import DecisionTreeClassifier
+from support.oracles import translated
 
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import ElasticNet, LogisticRegression, Ridge
@@ -36,7 +37,7 @@ from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
 N_ROWS, N_BLOCKS = 1_200, 6
-CS = {"logisticregression__C": [1e-4, 1e-3, 1e-2, 0.1, 1.0]}
+CS = translated(logisticregression__C=[1e-4, 1e-3, 1e-2, 0.1, 1.0])
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +102,7 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
         (
             LogisticRegression(class_weight="balanced"),
             sk.LogisticRegression(class_weight="balanced", tol=1e-10, max_iter=1_000),
-            {"C": [1e-3, 1.0]},
+            translated(C=[1e-3, 1.0]),
         ),
     ],
     ids=str,

@@ -28,6 +28,7 @@ from dask_dml.linear_model import (
     RidgeCV,
     TweedieRegressor,
 )
+from support.oracles import get_c, translated
 
 
 def make_data(target, n=200, p=4, seed=0):
@@ -61,7 +62,7 @@ def elastic_net(model, y, z, s):
 
 
 def log_loss(model, y, z, s):
-    C, ratio = getattr(model, "C_", getattr(model, "C", None)), getattr(model, "l1_ratio", 0.0)
+    C, ratio = get_c(model), getattr(model, "l1_ratio", 0.0)
     scores = np.column_stack([0.0 * z, z]) if z.ndim == 1 else z
     losses = s @ -log_softmax(scores, axis=1)[np.arange(len(y)), y]
     if np.isinf(C):
@@ -159,26 +160,35 @@ MODELS = {
         ElasticNetCV(**CV), sk.ElasticNetCV(**CV, **CLOSE), "numbers", elastic_net
     ),
     "logistic": Model(
-        LogisticRegression(C=2.0), sk.LogisticRegression(C=2.0, **NEWTON), "two", log_loss
+        LogisticRegression(C=2.0),
+        sk.LogisticRegression(**translated(C=2.0), **NEWTON),
+        "two",
+        log_loss,
     ),
     "logistic, free": Model(
-        LogisticRegression(np.inf), sk.LogisticRegression(C=np.inf, **NEWTON), "two", log_loss
+        LogisticRegression(np.inf),
+        sk.LogisticRegression(**translated(C=np.inf), **NEWTON),
+        "two",
+        log_loss,
     ),
     "logistic, lbfgs": Model(
         LogisticRegression(solver="lbfgs"), sk.LogisticRegression(**NEWTON), "three", log_loss
     ),
     "logistic, l1": Model(
-        LogisticRegression(**L1), sk.LogisticRegression(**L1, **SAGA), "two", log_loss
+        LogisticRegression(**L1), sk.LogisticRegression(**translated(**L1), **SAGA), "two", log_loss
     ),
     "logistic, folds": Model(
         LogisticRegressionCV(**FOLDS),
-        sk.LogisticRegressionCV(**FOLDS, l1_ratios=(0.0,), **NEWTON),
+        sk.LogisticRegressionCV(**translated(**FOLDS), l1_ratios=(0.0,), **NEWTON),
         "two",
         log_loss,
     ),
     "multinomial": Model(LogisticRegression(), sk.LogisticRegression(**NEWTON), "three", log_loss),
     "multinomial, l1": Model(
-        LogisticRegression(**MIXED), sk.LogisticRegression(**MIXED, **SAGA), "three", log_loss
+        LogisticRegression(**MIXED),
+        sk.LogisticRegression(**translated(**MIXED), **SAGA),
+        "three",
+        log_loss,
     ),
     "poisson": Model(
         PoissonRegressor(alpha=0.1),

@@ -12,8 +12,8 @@ import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
-from sklearn.utils.validation import _check_categorical_features
 
+from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.columns.encoders import FEW_ROWS, NamedBlock
 from dask_dml._data.conversion import is_frame
@@ -42,7 +42,7 @@ def detect_categorical_features(
     else:
         meta = np.empty((0, np.shape(X)[1]))
         meta = meta if names is None else pd.DataFrame(meta, columns=[*names])
-    is_categorical: NDArray[np.bool_] | None = _check_categorical_features(meta, chosen)
+    is_categorical: NDArray[np.bool_] | None = check_categorical_features(meta, chosen)
     return is_categorical
 
 

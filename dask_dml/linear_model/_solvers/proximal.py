@@ -80,6 +80,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         """Build the solver, with screening for many features and a subsample for many rows."""
         goal, n_rows = Goal.from_problem(problem, tol, max_iter), problem.summary.n_rows
         is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
+        # Only a bound on the curvature can prove that features outside the active set stay at zero.
+        is_screened &= problem.loss.hessian_bound < np.inf
         fraction = max(0.02, 20_000 / n_rows)
         # One full Hessian determines a quadratic objective, so a subsample would only add a round.
         is_one_pass = goal.self_concordance == 0.0 and not is_screened

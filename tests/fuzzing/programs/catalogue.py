@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import sklearn.linear_model
 from sklearn.pipeline import make_pipeline
+from support.oracles import translated
 
 from .tables import NUMBERS
 
@@ -166,7 +167,7 @@ class Model:
 
 
 TIGHT = {"tol": 1e-9, "max_iter": 5_000}
-ALPHA, C, INTERCEPT = {"alpha": [0.01, 0.3]}, {"C": [0.001, 1.0]}, {"fit_intercept": [True]}
+ALPHA, C, INTERCEPT = {"alpha": [0.01, 0.3]}, translated(C=[0.001, 1.0]), {"fit_intercept": [True]}
 TREES = {"grid": {"max_depth": [1, 4]}, "is_exact": False, "forms": ("dense", "categories")}
 FOREIGN = {"forms": ("dense",), "can_be_saved": False, "takes_weights": False}
 BOOSTING = {"max_iter": 8, "learning_rate": 0.4, "min_samples_leaf": 5}
@@ -190,7 +191,9 @@ MODELS = {
     "SGDRegressor": Model(lambda m: m.SGDRegressor(**SGD), ALPHA, is_exact=False),
     "LogisticRegression": Model(lambda m: m.LogisticRegression(**TIGHT), C),
     "LogisticRegressionCV": Model(
-        lambda m: m.LogisticRegressionCV(Cs=[0.1, 1.0], cv=3), INTERCEPT, is_exact=False
+        lambda m: m.LogisticRegressionCV(**translated(Cs=[0.1, 1.0]), cv=3),
+        INTERCEPT,
+        is_exact=False,
     ),
     "LinearSVC": Model(lambda m: m.LinearSVC(), C, is_exact=False),
     "SGDClassifier": Model(lambda m: m.SGDClassifier(loss="log_loss", **SGD), ALPHA, False),
@@ -203,7 +206,7 @@ MODELS = {
     "KMeans": Model(lambda m: m.KMeans(3, n_init=3, random_state=0), {}, is_exact=False),
     "ParallelPostFit": Model(
         lambda m: m.ParallelPostFit(sklearn.linear_model.LogisticRegression(**TIGHT)),
-        {"estimator__C": [0.001, 1.0]},
+        translated(estimator__C=[0.001, 1.0]),
         **FOREIGN,
     ),
     "Incremental": Model(

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.linear_model import LogisticRegression as Reference
+from support.oracles import translated
 from support.solving import Case, draw_target
 
 import dask_dml as dml
@@ -84,7 +85,7 @@ def test_a_fit_with_too_many_coefficients_for_a_hessian_has_a_gap(solver, monkey
     model = LogisticRegression(
         C=0.1, solver=solver, max_iter=1000, runtime=dml.Runtime(client="local")
     ).fit(X, y)
-    reference = Reference(C=0.1, solver="newton-cholesky", tol=1e-12).fit(X, y)
+    reference = Reference(**translated(C=0.1), solver="newton-cholesky", tol=1e-12).fit(X, y)
 
     def objective(coef, intercept):
         z = np.where(y == 1, -1.0, 1.0) * (X @ coef + intercept)

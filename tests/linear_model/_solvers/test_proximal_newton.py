@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -10,6 +9,7 @@ import pytest
 import sklearn.linear_model as sk
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.oracles import translated
 from support.solving import Case
 
 from dask_dml._loss.losses import LogisticLoss, SquaredLoss
@@ -104,11 +104,9 @@ def test_wide_least_squares_agree_with_scikit_learn(shape, share, ratio, fit_int
 def test_wide_logistic_regression_agrees_with_scikit_learn(C):
     X, _, y = made(1_500, 180)
     model = LogisticRegression(C=C, l1_ratio=1.0).fit(X, y)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)
-        expected = sk.LogisticRegression(
-            C=C, l1_ratio=1.0, solver="saga", tol=1e-10, max_iter=10**5, random_state=0
-        ).fit(X.astype(np.float64), y)
+    expected = sk.LogisticRegression(
+        **translated(C=C), l1_ratio=1.0, solver="saga", tol=1e-10, max_iter=10**5, random_state=0
+    ).fit(X.astype(np.float64), y)
     assert model.gap_ <= 1e-8
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=2e-5)
 

@@ -1,0 +1,219 @@
+"""The private parts of scikit-learn that this package needs, under names of our own.
+
+Apart from subclasses that override one of its hooks, no other module may use them. Each has a test
+in ``tests/_compat/test_sklearn.py``. Subpackages other than `sklearn.utils` are slow to import, so
+they are imported on first use.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from typing import Any, TypeVar
+
+from sklearn.utils import _param_validation, _safe_indexing, _set_output, multiclass, validation
+
+T = TypeVar("T")
+
+# -- validation and indexing ----------------------------------------------------------------------
+
+Interval = _param_validation.Interval
+check_categorical_features = validation._check_categorical_features
+check_monotonic_cst = validation._check_monotonic_cst
+check_partial_fit_first_call = multiclass._check_partial_fit_first_call
+index_metadata = validation._check_method_params
+num_samples = validation._num_samples
+safe_indexing = _safe_indexing
+
+
+def validate_params(estimator: Any) -> None:
+    """Validate the parameters of a scikit-learn estimator, as its own `fit` would."""
+    estimator._validate_params()
+
+
+def validate_params_like(estimator: Any, template: Any, extra: Mapping[str, Any]) -> None:
+    """Validate parameters by the constraints of the class ``template``, and by ``extra`` ones."""
+    _param_validation.validate_parameter_constraints(
+        template._parameter_constraints | extra,
+        estimator.get_params(deep=False),
+        type(estimator).__name__,
+    )
+
+
+# -- set_output -----------------------------------------------------------------------------------
+
+
+def enable_set_output(cls: Any) -> None:
+    """Make `set_output` available without wrapping `transform`, which would compute lazy data."""
+    cls._sklearn_auto_wrap_output_keys = {"transform"}
+
+
+def get_output_library(transformer: Any) -> str:
+    """Return the DataFrame library chosen with `set_output` or `set_config`, or "default"."""
+    return str(_set_output._get_output_config("transform", transformer)["dense"])
+
+
+def get_frame_adapters() -> Mapping[str, Any]:
+    """Return the objects that recognise and create DataFrames, by the name of their library."""
+    adapters: Mapping[str, Any] = _set_output.ADAPTERS_MANAGER.adapters
+    return adapters
+
+
+def with_default_output(transformer: T) -> T:
+    """Return a shallow copy of a transformer that ignores `set_output` and `set_config`."""
+    plain = copy(transformer)
+    vars(plain)["_sklearn_output_config"] = {"transform": "default"}
+    return plain
+
+
+@contextmanager
+def default_output(transformer: Any) -> Iterator[None]:
+    """Make a transformer ignore `set_output` and `set_config` temporarily."""
+    config = vars(transformer).get("_sklearn_output_config")
+    transformer._sklearn_output_config = {"transform": "default"}
+    try:
+        yield
+    finally:
+        del transformer._sklearn_output_config
+        if config is not None:
+            transformer._sklearn_output_config = config
+
+
+# -- text and decomposition -----------------------------------------------------------------------
+
+
+def prepare_vectorizer(vectorizer: Any) -> None:
+    """Validate a `CountVectorizer` and set `fixed_vocabulary_`, as its own `fit` does first."""
+    validate_params(vectorizer)
+    vectorizer._validate_ngram_range()
+    vectorizer._validate_vocabulary()
+    vectorizer._warn_for_unused_params()
+
+
+def check_vocabulary(vectorizer: Any) -> None:
+    """Set `vocabulary_` from a given vocabulary, or raise NotFittedError if there is none."""
+    vectorizer._check_vocabulary()
+
+
+def set_tfidf_transformer(vectorizer: Any, transformer: Any) -> None:
+    """Validate a `TfidfVectorizer`, and give it the transformer that weights its counts."""
+    vectorizer._check_params()
+    vectorizer._tfidf = transformer
+
+
+def get_tfidf_transformer(vectorizer: Any) -> Any:
+    """Return the transformer that weights the counts of a `TfidfVectorizer`."""
+    return vectorizer._tfidf
+
+
+def infer_dimension(variances: Any, n_samples: int) -> int:
+    """Return the number of principal components that ``PCA(n_components="mle")`` keeps."""
+    from sklearn.decomposition._pca import _infer_dimension
+
+    return int(_infer_dimension(variances, n_samples))
+
+
+# -- scorers --------------------------------------------------------------------------------------
+
+
+def is_passthrough_scorer(scorer: Any) -> bool:
+    """Return whether a scorer calls the estimator's `score`, as for ``scoring=None``."""
+    from sklearn.metrics._scorer import _PassthroughScorer
+
+    return type(scorer) is _PassthroughScorer
+
+
+def get_metric(scorer: Any) -> Callable[..., Any] | None:
+    """Return the metric of a scorer from `make_scorer`, or None for any other scorer."""
+    from sklearn.metrics._scorer import _Scorer
+
+    return scorer._score_func if type(scorer) is _Scorer else None
+
+
+def with_metric(scorer: Any, metric: Callable[..., Any]) -> Any:
+    """Return a copy of a scorer from `make_scorer` that computes another metric."""
+    scorer = copy(scorer)
+    scorer._score_func = metric
+    return scorer
+
+
+def get_scorers(scorer: Any) -> dict[str, Any] | None:
+    """Return the named scorers of a multi-metric scorer, or None for any other scorer."""
+    from sklearn.metrics._scorer import _MultimetricScorer
+
+    return scorer._scorers if type(scorer) is _MultimetricScorer else None
+
+
+def with_scorers(scorer: Any, scorers: dict[str, Any]) -> Any:
+    """Return a copy of a multi-metric scorer that consists of other scorers."""
+    scorer = copy(scorer)
+    scorer._scorers = scorers
+    return scorer
+
+
+def get_scorer_settings(scorer: Any) -> list[Any] | None:
+    """Return all that determines the score of a metric's scorer, or None for any other object."""
+    from sklearn.metrics._scorer import _BaseScorer
+
+    if not isinstance(scorer, _BaseScorer):
+        return None
+    return [scorer._score_func, scorer._sign, scorer._kwargs, scorer._response_method]
+
+
+class ScorerWrapper:
+    """Base class for a scorer that wraps another, and takes sample weights if that one does."""
+
+    def __init__(self, scorer: Any) -> None:
+        self.scorer = scorer
+
+    def _accept_sample_weight(self) -> bool:
+        if hasattr(self.scorer, "_accept_sample_weight"):
+            return bool(self.scorer._accept_sample_weight())
+        return "sample_weight" in inspect.signature(self.scorer).parameters
+
+
+# -- searches -------------------------------------------------------------------------------------
+
+
+def get_search_base() -> Any:
+    """Return `BaseSearchCV`, the abstract base class of the hyperparameter searches."""
+    from sklearn.model_selection._search import BaseSearchCV
+
+    return BaseSearchCV
+
+
+def has_callbacks(estimator: Any) -> bool:
+    """Return whether an estimator was given callbacks with scikit-learn's `set_callbacks`."""
+    return bool(getattr(estimator, "_skl_callbacks", None))
+
+
+def is_fit_and_score(task: Any) -> bool:
+    """Return whether a function that was submitted to joblib fits and scores one candidate."""
+    from sklearn.model_selection._validation import _fit_and_score
+
+    return getattr(task, "function", None) is _fit_and_score
+
+
+def fit_and_score(estimator: Any, X: Any, y: Any, **options: Any) -> dict[str, Any]:
+    """Fit and score one candidate on one split, given the options that a search submitted."""
+    from sklearn.model_selection._validation import _fit_and_score
+
+    return dict(_fit_and_score(estimator, X, y, **options))
+
+
+def score_fitted(
+    estimator: Any, X: Any, y: Any, scorer: Any, params: Mapping[str, Any], error_score: Any
+) -> Any:
+    """Score a fitted estimator as a search does, with ``error_score`` if the scorer fails."""
+    from sklearn.model_selection._validation import _score
+
+    return _score(estimator, X, y, scorer, params, error_score)
+
+
+def pad_missing_classes(columns: Any, predictions: Any, n_classes: int, method: str) -> Any:
+    """Place per-class predictions in ``columns`` of an array with a column for every class."""
+    from sklearn.model_selection._validation import _enforce_prediction_order
+
+    return _enforce_prediction_order(columns, predictions, n_classes, method)
