@@ -170,9 +170,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             columns, surrogate = names[indices[name]], None
             if isinstance(table.surrogate, SurrogateSample) and not fitted:
                 surrogate = table.surrogate.iloc[:, indices[name]]
-                surrogate.targets = {}  # their folds were assigned using other columns
-            # The selection is hidden from Dask's optimizer, which would otherwise push it down and
-            # read the source once per branch.
+                # Cross-fitting folds depend on all input columns, so they differ for this branch.
+                surrogate.targets = {}
+            # Selecting inside a function hides the selection from Dask's optimizer, which would
+            # otherwise push it into the reader and read the source once per branch.
             selection = map_partitions(partial(_take, columns), frame, table.lengths)
             dtype = float_type(selection.dtypes)
             rows = FrameEncoding(
@@ -302,7 +303,7 @@ class _Branch(NamedTuple):
     shared: Any
 
     def summariser(self) -> Any:
-        """Return the function that summarises a partition for the first step, if it needs one."""
+        """Return the first step's function to summarise a partition; None if it needs no pass."""
         first, *later = flatten_pipeline(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
             open_table(self._input)  # raises, since this step needs 2D input
@@ -310,7 +311,7 @@ class _Branch(NamedTuple):
 
     @property
     def keeps_surrogate(self) -> bool:
-        """Whether a summary would be useful to later steps, even if the first step needs none."""
+        """Whether to summarise this branch for later steps, though its first step needs no pass."""
         first, *_ = flatten_pipeline(self.transformer) or [None]
         is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
         is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)

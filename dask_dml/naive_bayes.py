@@ -178,7 +178,11 @@ class _NaiveBayes(Estimator):
         )
 
     def _map(self, transform: Callable[[Array], Any], X: Any, dtype: Any, width: int = 0) -> Any:
-        """Apply `transform` to the joint log-likelihood log P(x, y), shape (n, K), blockwise."""
+        """Compute log P(x, y) for each block of X, and apply ``transform`` to the result.
+
+        ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and ``width`` are
+        the dtype and number of columns of its output; a width of 0 means a vector.
+        """
         check_is_fitted(self)
         # Tasks get a minimal copy of the model, without the training history.
         model: Any = object.__new__(type(self))
@@ -270,7 +274,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     @staticmethod
     def _summarize_class(X: BlockMatrix, weight: Array | None) -> Moments:
         moments = compute_moments(X, weight)
-        # The extremes are left out, because they are values of individual rows of the class.
+        # The minimum and maximum are left out, because they would reveal values of single rows.
         return Moments(moments.weight, moments.mean, moments.scatter)
 
     def _learn(self, classes: Sequence[Moments], summary: DataSummary, dtype: Any) -> None:

@@ -62,9 +62,9 @@ def _by_blocks(name: str, result: str) -> Any:
 class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     """Meta-estimator for parallel, block-wise prediction and transformation with any estimator.
 
-    The model is sent to each worker once. The estimator may already be fitted. Otherwise `fit`
-    trains it locally, for example as a pipeline step, on data that fits in memory. Its fitted
-    attributes are also available on the wrapper.
+    The estimator may already be fitted. Otherwise `fit` trains it locally on data that fits in
+    memory, which lets the wrapper be a pipeline step. The estimator's fitted attributes are also
+    available on the wrapper. For prediction, the model is sent to each worker once.
 
     Parameters
     ----------
@@ -138,7 +138,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
-        # A pipeline configures those of its steps that are transformers, and skips the others.
+        # `Pipeline.set_output` skips steps that are not transformers, so any estimator is safe.
         make_pipeline(self.estimator, self._model).set_output(transform=transform)
         return self
 
@@ -212,7 +212,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if frame is not None:
             from dask.dataframe.dispatch import meta_nonempty
 
-            row = meta_nonempty(frame._meta).iloc[:1]  # the second row has missing values
+            row = meta_nonempty(frame._meta).iloc[:1]  # drop Dask's second row, which has NaNs
         else:
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
@@ -341,7 +341,8 @@ class Incremental(ParallelPostFit):
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])
-        shares_partitions = lengths is None  # a Series is partitioned like X; an array may not be
+        # Unknown lengths mean that y is a Series, partitioned like X. An array's chunks may differ.
+        shares_partitions = lengths is None
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
             (column,) = lazy_arrays(y=y).values()  # a separate graph avoids computing X
@@ -349,8 +350,8 @@ class Incremental(ParallelPostFit):
             lengths, labels = zip(*results, strict=True)
             classes = np.unique(np.concatenate(labels))
         for name, array in arrays.items():
-            # Reusing y's chunk lengths avoids a pass over X just to count its rows. If they do not
-            # match, `partial_fit` raises an error.
+            # Reusing y's chunk lengths avoids a pass over X just to count its rows. If X turns out
+            # to have other lengths, `partial_fit` raises an error.
             if (
                 shares_partitions
                 and known_lengths(array) is None
@@ -389,7 +390,7 @@ def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
 
 
 def _dataset_names(X: Any) -> list[str] | None:
-    """Return the feature names if X is a dataset that has some, since its blocks have none."""
+    """Return a dataset's feature names, which its blocks do not carry; None for other input."""
     if _are_files(X):
         return None
     rows = open_rows(X)
@@ -401,7 +402,8 @@ def _default_scoring(model: Any) -> Any:
     method = getattr(type(model), "score", None)
     if type(model) is Pipeline:
         return _default_scoring(model.steps[-1][1])
-    if method is GridSearchCV.score and hasattr(model, "best_estimator_"):  # all searches share it
+    # All of scikit-learn's hyperparameter searches inherit the same `score` method.
+    if method is GridSearchCV.score and hasattr(model, "best_estimator_"):
         if model.scoring is None:
             return _default_scoring(model.best_estimator_)
         scorer = model.scorer_[model.refit] if isinstance(model.scorer_, dict) else model.scorer_

@@ -32,7 +32,12 @@ _GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0
 
 
 class _Problem(NamedTuple):
-    """The shape of X, a function that draws the rows with given indices, and any extra outputs."""
+    """The recipe for one synthetic dataset.
+
+    - ``shape``: the shape of X.
+    - ``draw(rng, rows)``: returns X and y for the given row indices.
+    - ``extras``: arrays to return after X and y, such as the cluster centres.
+    """
 
     shape: tuple[int, int]
     draw: Callable[[Generator, NDArray[np.int64]], Segment]
@@ -370,8 +375,9 @@ def _choose_groups(
     n_samples, ends = int(sizes.sum()), np.cumsum(sizes)
     if not shuffle:
         return np.searchsorted(ends, rows, side="right")
-    # A step that is coprime to n_samples visits every index exactly once, and a step near the
-    # golden ratio of n_samples spreads the groups evenly over all segments.
+    # `rows * step % n_samples` permutes the row indices if `step` is coprime to n_samples, so the
+    # group sizes stay exact. A step near 0.618 * n_samples (the golden ratio) spreads each group
+    # evenly over the rows.
     step = round(_GOLDEN * n_samples) or 1
     while math.gcd(step, n_samples) > 1:
         step += 1

@@ -199,10 +199,12 @@ def write_owners(
 ) -> tuple[list[str], list[str]]:
     """Write one dataset per party in `OWNERS`, as an example for vertical federated learning.
 
-    Each party's features are encoded from its own columns only. The weather office lacks the hours
-    without a record, and the aircraft registry lacks some planes. The airlines' rows keep the order
-    of the flights, and the other parties' rows are shuffled. The ids are the row numbers in the
-    `flights` table, and the target is in `airlines.zarr`.
+    Each party's features are encoded from its own columns only. The ids are the row numbers in the
+    `flights` table. The parties are:
+
+    - "airlines": has every flight, in the original order, and the target.
+    - "weather": lacks the flights in hours without a weather record. Its rows are shuffled.
+    - "planes": lacks the flights of planes that are not in the registry. Its rows are shuffled.
 
     This creates the folders `train` and `test` in ``directory``, each with `airlines.zarr`,
     `weather.zarr` and `planes.zarr`. See `write` for the other arguments.

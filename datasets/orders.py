@@ -30,8 +30,7 @@ FIRST_DAY = pd.Timestamp("2023-01-01")
 N_DAYS = 730
 N_MERCHANTS = 1_000
 
-# Each categorical column other than the merchant has its categories and its fraction of missing
-# values.
+# Each categorical column except "merchant" maps to (categories, fraction of missing values).
 _CATEGORIES = {
     "country": ((
         "DE", "FR", "GB", "NL", "PL", "ES", "IT", "SE", "BE", "AT", "CH", "DK", "CZ", "FI", "NO",
@@ -175,7 +174,7 @@ def _features(rows: _Orders) -> list[NDArray[np.float64]]:
         values = np.log1p(rows.numbers[name]) if is_log else rows.numbers[name]
         standardised.append(np.nan_to_num((values - mean) / spread))
     day = rows.time * N_DAYS
-    # The first day is a Sunday.
+    # Day 0 is a Sunday, so the weekend is days 0 and 6 of each week.
     is_weekend = np.floor(day) % 7 % 6 == 0
     return [
         *standardised,
@@ -242,9 +241,10 @@ def _draw_segment(
 def _draw_merchants(
     rng: np.random.Generator, time: NDArray[np.float64], n_merchants: int
 ) -> NDArray[np.int64]:
-    """Draw a merchant for each order.
+    """Draw a merchant code for each order.
 
-    Merchants differ greatly in size, and the second half of them open one by one over time.
+    Low codes are much more frequent than high ones. The merchants in the upper half of the codes
+    open one by one as ``time`` advances, and get no orders before they open.
     """
     number = np.arange(n_merchants)
     weights = np.exp(-7.0 * number / n_merchants) / (number + 5.0)
@@ -268,7 +268,10 @@ def _score(rows: _Orders, seed: int, n_merchants: int) -> NDArray[np.float64]:
 
 
 def _generator(seed: int, *key: int) -> np.random.Generator:
-    """Return an independent generator per key: (0,) for the effects and (1, i) for segment i."""
+    """Return an independent random generator for each key.
+
+    The key is (0,) for the coefficients of `_score`, and (1, i) for the rows of segment i.
+    """
     return np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
 
 

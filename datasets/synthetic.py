@@ -46,10 +46,12 @@ HIGGS_COLUMNS = (
 )
 HIGGS_SIGNAL_FRACTION = 0.53
 
-# Each positive feature is log-normal, with three parameters: the standard deviation of its
-# logarithm, the correlation of its logarithm with a random factor shared by all features of a row,
-# and the shift in the mean of its logarithm for signal events. With these values a linear
-# classifier reaches a ROC AUC of about 0.68, as on HIGGS, mostly from the seven masses.
+# Each positive feature is log-normal. Its tuple describes the logarithm of the feature:
+# - its standard deviation,
+# - its correlation with a random factor that all features of a row share,
+# - the shift in its mean for signal events (y = 1).
+# With these values a linear classifier reaches a ROC AUC of about 0.68, as on HIGGS, mostly from
+# the seven masses.
 _POSITIVE = {
     "lepton_pT": (0.51, 0.3, -0.04),
     "missing_energy_magnitude": (0.56, 0.3, -0.04),
@@ -65,8 +67,8 @@ _POSITIVE = {
     "m_wbb": (0.33, 0.4, -0.09),
     "m_wwbb": (0.29, 0.5, -0.10),
 }
-# Each b-tag takes three equally spaced values. Its parameters are the spacing, and the cumulative
-# probabilities of the first and the second value.
+# Each b-tag feature takes the values 0, step and 2 * step. The tuples are
+# (step, P(value = 0), P(value <= step)).
 _B_TAGS = {
     "jet_1_b_tag": (1.087, 0.40, 0.68),
     "jet_2_b_tag": (1.107, 0.42, 0.68),
@@ -81,7 +83,7 @@ _IS_B_TAG = np.array([name in _B_TAGS for name in HIGGS_COLUMNS])
 TABULAR_CARDINALITIES = (1_000, 50, 12, 5, 2)
 _TABULAR_NUMBERS = 10  # the target depends on this many numeric features
 
-# Rows are rotated in batches of this size, which are small enough to stay in the CPU cache.
+# `_mixed` processes this many rows at a time, few enough to stay in the CPU cache.
 _MIXED_ROWS = 250
 
 Scores = NDArray[np.float64]
@@ -115,10 +117,11 @@ def tabular(
     """Generate a binary classification problem for trees, with categories and missing values.
 
     The last 5 columns hold category codes, with 1,000, 50, 12, 5 and 2 categories. The other
-    columns, at least 10, are numeric, and each one in their second half is correlated with one in
-    the first half. Missing values are NaN. The target, 0 or 1, depends on the first 10 numeric
-    features and on all categorical ones, through step functions, interactions and a separate effect
-    for each category.
+    columns are numeric, and there must be at least 10 of them. Each column in the second half of
+    the numeric columns is correlated with one in the first half. Missing values are NaN.
+
+    The target, 0 or 1, depends on the first 10 numeric features and on all categorical ones,
+    through step functions, interactions and a separate effect for each category.
 
     Examples
     --------
@@ -299,8 +302,8 @@ def make_lazy_arrays(
 ) -> tuple[da.Array, ...]:
     """Return row-aligned dask arrays, where one task generates a chunk of all of them at once.
 
-    ``make_chunk(start, stop)`` returns one array per entry of ``parts``, for the rows ``start`` to
-    ``stop`` - 1. Each entry is a tuple of the array's dtype and its trailing dimensions.
+    Each entry of ``parts`` describes one array as ``(dtype, *shape[1:])``. ``make_chunk(start,
+    stop)`` must return the rows ``start:stop`` of every array, as a tuple in the same order.
     """
     edges = pairwise(accumulate(row_chunks, initial=0))
     name = f"synthetic-{tokenize(make_chunk, row_chunks)}"

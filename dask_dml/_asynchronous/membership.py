@@ -35,8 +35,8 @@ _JOIN_S = 0.2
 # slow, and the timeout is doubled for all peers, up to the maximum below.
 _REPLY_S = 0.35
 _MAX_REPLY_S = 20.0
-# A fit fails if peers can reach the scheduler but not each other for `_BLOCKED_S` seconds. That
-# count is reset after `_BLOCKED_RESET_S` seconds without a connection error.
+# A fit fails once peers have reached the scheduler, but not each other, for `_BLOCKED_S` seconds in
+# total. The total restarts from 0 after `_BLOCKED_RESET_S` seconds without a connection error.
 _BLOCKED_S = 8.0
 _BLOCKED_RESET_S = 10.0
 # A peer replies to every request within this many seconds, if only with a "wait" message.
@@ -122,9 +122,9 @@ class View:
 class Rendezvous:
     """Tracks the peers of a run and hands out the current `View`.
 
-    A peer that others report as unresponsive is excluded until it requests the view itself. A new
-    peer takes over its blocks from any earlier peers that held them. ``now`` returns the current
-    time in seconds.
+    A peer that others report as unresponsive is left out of the view until it contacts the
+    rendezvous again. If a new peer joins with blocks that an earlier peer holds, the blocks pass to
+    the new peer. ``now`` returns the current time in seconds.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
@@ -186,7 +186,7 @@ class Rendezvous:
             return
         is_back = accused in self._unreachable - self._silent
         self._silent.add(accused)
-        self._choose_hosts()  # its server state will be stale if it comes back
+        self._choose_hosts()  # if the peer comes back, its copy of the server state is stale
         if not connection_error:
             self._unreachable.discard(accused)
             return
@@ -262,8 +262,9 @@ class Registration:
     ) -> Program[Message | None]:
         """Send a request to another peer, which may delay its reply by up to ``hold_s`` seconds.
 
-        Returns None if the peer does not reply or has a different view. In both cases our view is
-        refreshed, and an unresponsive peer is reported to the rendezvous, which excludes it.
+        Returns None, after refreshing this process's view, if the peer has a different view or
+        does not reply to any of ``n_tries`` attempts. A peer that does not reply is also reported
+        to the rendezvous, which excludes it.
         """
         reply: Message | None = None
         while reply is None and n_tries:
@@ -312,9 +313,10 @@ class Trainer(Protocol):
 class TrainingResult:
     """The result of training with peers, which is the same for all blocks."""
 
-    # The arrays are `point` and `objectives`, the objective after each sweep or round. The values
-    # are `passes`, the number of passes over the data, and `n_back`, the number of rollbacks after
-    # steps that were too large.
+    # - `result.arrays`: `point`, the final parameters, and `objectives`, the objective after each
+    #   pass or round.
+    # - `result.values`: `passes`, the number of passes over the data, and `n_back`, the number of
+    #   steps that were too large and had to be rolled back.
     result: Message
     nbytes: int = 0  # total size of the arrays that the peers sent and received
 

@@ -36,10 +36,11 @@ _WAIT = Message("wait")
 class ServerState(ABC):
     """The state of a parameter server, which decides which block each peer reports on next.
 
-    The state is deterministic: the same updates in the same order give identical results.
+    A *report* is an update with the result of evaluating one block. The state is deterministic: the
+    same updates in the same order give identical results.
 
-    - ``staleness``: the maximum number of reports by which a block may be ahead of the slowest
-      block, or None for no limit.
+    - ``staleness``: how many more reports a block may have than the block with the fewest, or None
+      for no limit.
     """
 
     result: Message | None = None  # set once the run has finished
@@ -145,10 +146,10 @@ class ServerHost:
         peer = message.values["member"]
         is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
         if not is_ready or self.state.result is not None:
-            # A peer exits as soon as it receives the result. If the run finished just now, the
-            # result is not replicated yet and the peer may be the host itself, so it must retry.
+            # A result that appeared during the wait is not replicated yet. The requesting peer may
+            # be this host, which would exit on receiving the result, so the peer is told to retry.
             if peer == registration.number:
-                # Other peers may have excluded this process, and cannot reach it to let it know.
+                # This process may have been excluded, which only the rendezvous can tell it.
                 yield from registration.renew()
             return _WAIT
         return self.state.answer(message)

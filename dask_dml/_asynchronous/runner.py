@@ -149,7 +149,10 @@ class PeerRunner:
         )
 
     def _run_secondary(self, program: Program[Any]) -> Any:
-        """Run a secondary program, leaving it to the main program to detect that the fit ended."""
+        """Run a request handler or background program. If the fit has ended, return "moved".
+
+        The error is not raised here, because the peer's main program detects the end by itself.
+        """
         try:
             return self._run(program)
         except (StaleRunError, TransportError):
@@ -180,8 +183,8 @@ class PeerRunner:
     def _perform(self, step: Call | OnBlock | Start) -> Any:
         if isinstance(step, OnBlock):
             if self._since_check.seconds > _CHECK_S:
-                # This message reports progress to Dask. Its reply also reveals whether the fit was
-                # interrupted, which we must check because Dask cannot cancel a running task.
+                # This message reports progress to the scheduler. The reply is "unknown" if the fit
+                # was interrupted. Dask cannot cancel a running task, so the task must stop itself.
                 values = {"worker": self._worker, "steps": self._n_steps / len(self._blocks)}
                 status = self._ask_rendezvous(Message("view", values), _CHECK_S)
                 if status is not None and status.kind == "unknown":

@@ -115,7 +115,10 @@ class TrainingPlan:
 
 
 def _check_option(name: str, value: str | None, allowed: Any, given: str = "") -> Any:
-    """Check that an option is in ``allowed``, and return it, or its entry if that is a dict."""
+    """Check that ``value`` is in ``allowed``.
+
+    Returns ``allowed[value]`` if ``allowed`` is a dict, and ``value`` otherwise.
+    """
     if not isinstance(value, str | None) or value not in allowed:
         known = ", ".join(map(repr, allowed))
         where = f" with {given}" if given else ""
@@ -217,7 +220,7 @@ def diameter(weights: Array) -> int:
 
 
 def count_mixings(weights: Array) -> int:
-    """Return the number of averaging rounds per step needed to shrink disagreement enough."""
+    """Return how many rounds of averaging shrink disagreement by `_REQUIRED_CONTRACTION`."""
     factor = contraction(weights)
     return (
         1

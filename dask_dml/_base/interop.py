@@ -28,8 +28,8 @@ from dask_dml.errors import IncompatibleError
 def takes_lazy_data(value: Any) -> bool:
     """Return whether every estimator in ``value`` (a pipeline or grid, say) accepts Dask data.
 
-    That is true of classes from this package and from modules such as ``xgboost.dask``, and of
-    their subclasses.
+    Classes from this package and from modules such as ``xgboost.dask`` accept it, and so do their
+    subclasses.
     """
     if isinstance(value, Mapping):
         return takes_lazy_data([*value.values()])

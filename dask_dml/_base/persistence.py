@@ -55,10 +55,12 @@ _OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
     "CategoricalDtype": ("pandas", lambda t: {"categories": t.categories, "ordered": t.ordered}),
     "Index": ("pandas", lambda index: {"data": index.tolist(), "dtype": str(index.dtype)}),
 }
-# Each Zarr array costs two files, and a transformer may have a small array for every column.
+# Arrays with fewer elements than this are stored in the JSON. Each Zarr array costs two files, and
+# a transformer may have a small array for every column.
 _INLINE_BELOW = 1_000
-# Every party may see these entries of a model's state. The rest is for the party that holds the
-# target. That includes the parameters, because `class_weight`, for example, reveals the classes.
+# Every party's slice has these entries of a model's state, plus its own coefficients and feature
+# names. Only the party with the target gets the other entries. Even the parameters are withheld,
+# because `class_weight`, for example, reveals the classes.
 _SHARED = ("estimator", "environment", "n_features", "ownership")
 
 
@@ -179,7 +181,7 @@ def _get_estimator_state(estimator: Any) -> dict[str, Any]:
     except LookupError:
         raise _cannot_save(estimator) from None
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
-        return {"parameters": estimator._plain_params()}  # an unfitted branch of a transformer
+        return {"parameters": estimator._plain_params()}  # an unfitted part of a transformer
     if isinstance(estimator, Storable | SavedWhole):
         return estimator._state()
     # A scikit-learn transformer inside one of ours is loaded as our subclass of the same name.
@@ -294,7 +296,7 @@ def _build_estimator(cls: Any, /, **state: Any) -> Any:
 
 
 def _get_class(name: str) -> Callable[..., Any]:
-    """Look up a class in the allow-list, and return what creates an instance from its state."""
+    """Return a constructor for the class ``name``, or raise LookupError if it is not allowed."""
     if name in _OBJECTS:
         constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name][0]), name)
         return constructor
@@ -474,7 +476,7 @@ class Storable(BaseEstimator):
             dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
             classes = {"dtype": dtype, "values": _as_plain(classes.tolist())}
         idle = {name: _as_plain(getattr(self, name)) for name in sorted(names_without_effect(self))}
-        # Parameters without effect are kept unless they are objects, such as a RandomState.
+        # Parameters that have no effect are saved too, except for objects such as a RandomState.
         idle = {name: v for name, v in idle.items() if isinstance(v, str | int | float | None)}
         return {
             "parameters": self._plain_params() | idle,

@@ -157,7 +157,7 @@ class Runtime:
             check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
         if client is None or client == "local":
             return LocalExecutor(source)
-        # If the data is already on the cluster, its annotations should not restrict the fit.
+        # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
         lazy = source.arrays if isinstance(source, DaskSource) and not is_on_cluster else ()
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.executor import ClusterExecutor
@@ -170,10 +170,12 @@ class Runtime:
     ) -> tuple[Source, str]:
         """Decide whether to merge a source's column blocks; return the source and the reason.
 
-        ``needs_rows`` names the method that needs all features of a sample on one worker.
-        ``stays_for`` names a method that the user requested and that works on separate column
-        blocks. Each is empty if there is no such method. Raises `IncompatibleError` if whole rows
-        are needed, but the columns belong to different parties or the rows are too large.
+        - ``needs_rows``: the name of a method that needs all features of a sample on one worker.
+        - ``stays_for``: the name of a method that the user requested and that works on separate
+          column blocks.
+
+        Each is "" if there is no such method. Raises `IncompatibleError` if whole rows are needed,
+        but the columns belong to different parties or the rows are too large.
         """
         columns = source.columns
         owners = ", ".join(map(repr, filter(None, columns.all_parties)))
@@ -201,9 +203,10 @@ class Runtime:
         return merge_column_blocks(source, chosen.is_recut), chosen.why
 
     def site(self, owners: Sequence[Party]) -> PartyReader:
-        """Return the location where the data of these parties may be read.
+        """Return a reader for the data of these parties.
 
-        If the parties are pinned and there is a cluster, that is their own workers.
+        If a party is pinned and there is a cluster, reading happens on the parties' own workers.
+        Otherwise, it happens in this process.
         """
         # Imported lazily: workers import this module, and the storage code is slow to import.
         from dask_dml._data.parties.join import PartyReader

@@ -170,8 +170,8 @@ def _check_clocks(client: Client) -> Finding:
     times = _on_all(client, time.time)
     ended_s = time.time()
     for worker, at in times.items():
-        # Each worker read its clock between our two readings, so a time outside that interval is
-        # skew.
+        # Each worker read its clock between `started_s` and `ended_s`, so its skew is at least the
+        # distance of its reading from that interval.
         skew_s = max(started_s - at, at - ended_s) if isinstance(at, float) else 0.0
         if skew_s > _MAX_CLOCK_SKEW_S:
             remedy = "run a time service such as chrony on each machine"

@@ -70,10 +70,10 @@ def cluster_options(command: Command) -> Command:
 
 
 def use_cluster(default_workers: int | None = None) -> Client | None:
-    """Open the cluster that the options specify, for the rest of the command; return its client.
+    """Open the cluster given by --scheduler or --workers, and return its client.
 
-    If neither option is given, ``default_workers`` local workers are started. If that is None too,
-    the command runs in this process and None is returned.
+    The client stays open until the command ends. If neither option is given, ``default_workers``
+    local workers are started. If that is None too, no cluster is opened and None is returned.
     """
     scheduler, workers = get_option("scheduler"), get_option("workers")
     if scheduler is not None and workers is not None:

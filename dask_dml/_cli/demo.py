@@ -106,7 +106,9 @@ def run(
             "with a worker killed": round(seconds, 2),
             "scikit-learn": round(reference_s, 2),
         },
-        "unlike_sklearn": float(f"{difference:.1e}"),  # relative to the largest coefficient
+        # This is the largest difference from scikit-learn's coefficients, divided by our largest
+        # absolute coefficient.
+        "unlike_sklearn": float(f"{difference:.1e}"),
         "files": sorted(map(str, folder.iterdir())),
     }
 

@@ -60,7 +60,7 @@ _PACKAGES = (linear_model, ensemble)
 _POSITIVE = click.FloatRange(min=0.0, min_open=True)
 _NOT_NEGATIVE = click.FloatRange(min=0.0)
 _FRACTION = click.FloatRange(0.0, 1.0)
-# Only some estimators have these parameters. Each is mapped to its option type and help text.
+# Options of `fit` that only some estimators accept, as {parameter: (option type, help text)}.
 PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
     "C": (_POSITIVE, "Inverse regularisation strength of classifiers and linear-svr, usually 1."),
     "alpha": (_NOT_NEGATIVE, "Regularisation strength; for logistic-regression, it is 1 / C."),
@@ -261,8 +261,8 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
                 f"which has {', '.join(sorted(known))}"
             )
         parsed[name] = text
-        # The last parser that succeeds wins: `literal_eval` keeps integers as integers, and `float`
-        # also accepts "inf".
+        # The value stays a string unless it can be parsed. `literal_eval` runs last so that
+        # integers stay integers; `float` is needed for values such as "inf".
         for read in (float, ast.literal_eval):
             with suppress(ValueError, SyntaxError):
                 parsed[name] = read(text)

@@ -18,9 +18,10 @@ from dask_dml.errors import DataError
 def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
     """Convert the predictions for one block to a DataFrame.
 
-    ``block`` maps column names to arrays of shape (n,), and has two special keys. "proba" holds
-    probabilities of shape (n, K), whose columns are named after ``labels``. "kept" holds a frame of
-    input columns, which are placed first.
+    ``block`` maps column names to arrays of shape (n,). Two optional keys are special:
+
+    - "proba": probabilities of shape (n, K), which become K columns named by ``labels``.
+    - "kept": a DataFrame of the input columns chosen with --keep, which are placed first.
     """
     columns = {name: values.array for name, values in block.get("kept", {}).items()}
     columns |= {name: np.asarray(block[name]) for name in block if name not in ("kept", "proba")}

@@ -1,1 +1,1 @@
-"""Every use of another project's private names, so that a new release breaks one place only."""
+"""All uses of other projects' private names, kept together so that they are easy to update."""

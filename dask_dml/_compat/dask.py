@@ -147,8 +147,8 @@ def share_source(frames: Sequence[Any]) -> bool:
 def have_same_rows(frames: Sequence[Any]) -> bool:
     """Whether frozen frames are guaranteed to have the same rows, even if computed separately.
 
-    This holds for columns of the same frame unless it was shuffled, because the optimiser may move
-    a filter past a sort, which then samples different divisions.
+    This holds for columns of the same frame, unless the frame was shuffled or sorted. Dask's
+    optimiser may move a filter past a sort, which changes the partition boundaries of the sort.
     """
     sources = {}
     for frame in frames:
@@ -175,9 +175,9 @@ class _PerPartition(Expr):
 def per_partition(values: Sequence[Any]) -> Any:
     """Return a `map_partitions` argument that takes a different value in each partition.
 
-    Unlike ``partition_info``, it stays correct if only some partitions are computed, for example by
-    ``head``. Unlike passing a second frame, it keeps the result aligned with frames derived from
-    it.
+    Unlike ``partition_info``, the argument stays correct if only some partitions are computed, for
+    example by ``head``. Passing the values as a second frame would break the alignment between the
+    result and frames derived from the result.
     """
     return _PerPartition(list(values))
 
@@ -197,7 +197,7 @@ class _WithPosition(Blockwise):
 def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> Any:
     """Apply ``function(partition, index, n_partitions)``, which must preserve columns and rows.
 
-    The index and the count refer to the plan that Dask finally executes, so the frame does not have
-    to be frozen, and the result stays aligned with it.
+    ``index`` and ``n_partitions`` refer to the optimised plan that Dask executes. The frame
+    therefore needs no `freeze_partitions`, and the result stays aligned with the frame.
     """
     return new_collection(_WithPosition(frame.expr, function))

@@ -1,6 +1,6 @@
 """The internals of `distributed` that this package uses outside its plugins.
 
-`tests/_compat/test_distributed.py` has a test for each, and for those that the plugins use.
+`tests/_compat/test_distributed.py` tests these internals, as well as the ones that the plugins use.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
 def restore_workers(cluster: Any) -> None:
     """Restart workers in a cluster's plan that were closed or that failed to start.
 
-    A worker fails to start if the one it replaces reconnects at that moment under the same name.
+    A replacement fails to start if the old worker reconnects under the same name at that moment.
     """
     for name, worker in list(cluster.workers.items()):
         if getattr(worker, "status", None) == Status.failed:

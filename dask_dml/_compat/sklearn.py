@@ -1,8 +1,8 @@
 """The private parts of scikit-learn that this package needs, under names of our own.
 
-Apart from subclasses that override one of its hooks, no other module may use them. Each has a test
-in ``tests/_compat/test_sklearn.py``. Subpackages other than `sklearn.utils` are slow to import, so
-they are imported on first use.
+No other module may use scikit-learn's private names, except to override a hook in a subclass. Each
+name here has a test in ``tests/_compat/test_sklearn.py``. Subpackages other than `sklearn.utils`
+are slow to import, so they are imported on first use.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def validate_params(estimator: Any) -> None:
 
 
 def validate_params_like(estimator: Any, template: Any, extra: Mapping[str, Any]) -> None:
-    """Validate parameters by the constraints of the class ``template``, and by ``extra`` ones."""
+    """Validate parameters by the constraints of the class ``template``, updated with ``extra``."""
     _param_validation.validate_parameter_constraints(
         template._parameter_constraints | extra,
         estimator.get_params(deep=False),
@@ -154,7 +154,10 @@ def with_scorers(scorer: Any, scorers: dict[str, Any]) -> Any:
 
 
 def get_scorer_settings(scorer: Any) -> list[Any] | None:
-    """Return all that determines the score of a metric's scorer, or None for any other object."""
+    """Return a scorer's metric, sign, keyword arguments and response method.
+
+    Returns None if the scorer is not one of scikit-learn's single-metric scorers.
+    """
     from sklearn.metrics._scorer import _BaseScorer
 
     if not isinstance(scorer, _BaseScorer):
@@ -163,7 +166,7 @@ def get_scorer_settings(scorer: Any) -> list[Any] | None:
 
 
 class ScorerWrapper:
-    """Base class for a scorer that wraps another, and takes sample weights if that one does."""
+    """Base class for scorer wrappers, which accept sample weights if the wrapped scorer does."""
 
     def __init__(self, scorer: Any) -> None:
         self.scorer = scorer

@@ -66,7 +66,7 @@ class RawBlock(NamedTuple):
 BlockLoader = Callable[[], RawBlock]
 
 
-@dataclass(frozen=True)  # Slots are slow to pickle, and RPCs send one range per block.
+@dataclass(frozen=True)  # No `slots=True`: it slows pickling, and RPCs send one range per block.
 class RowRange:
     """A range of rows in a chunk; ``stop=None`` means the end of the chunk."""
 
@@ -128,8 +128,9 @@ def list_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
 class ColumnLayout:
     """How a source's columns are split into parts, and which parties own its columns or rows."""
 
-    edges: tuple[int, ...]  # first column of each part, followed by the total number of columns
-    # The party that owns each part. Only its workers may read the part; "" allows all workers.
+    # A part is a range of adjacent columns; part j has the columns `edges[j]:edges[j + 1]`.
+    edges: tuple[int, ...]
+    # The party that owns each part. Only that party's workers may read it; "" allows all workers.
     parties: tuple[str, ...]
     target_part: int = 0  # index of the part that holds the target and the weights
     # The party that owns each block of rows; empty if the rows do not belong to parties.
@@ -172,8 +173,8 @@ class Source(Protocol):
     - ``row_chunks``: the number of rows in each block.
     - ``block_nbytes``, ``column_block_nbytes``: the in-memory size of X in bytes, per block and per
       column block.
-    - ``read_nbytes``: the size in bytes of the largest raw partition from which blocks are encoded,
-      or 0 if blocks are read without encoding.
+    - ``read_nbytes``: the size in bytes of the largest DataFrame partition before it is encoded
+      as features, or 0 if the blocks need no encoding.
     """
 
     @property
@@ -275,7 +276,8 @@ class DaskSource:
     - ``parties``: the party that owns each column chunk; may be empty.
     - ``target_part``: the index of the column chunk that holds y and the weights.
     - ``chunk_parties``: the party that owns each row chunk; may be empty.
-    - ``min_parts``: see `split_rows`. With 0, chunks are never split.
+    - ``read_nbytes``: see `Source`.
+    - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     """
 
     parts: tuple[da.Array, ...]
@@ -349,14 +351,18 @@ class DaskSource:
 
     @property
     def arrays(self) -> tuple[da.Array, ...]:
-        """The parts of X, then y, then the weights if there are any."""
+        """All dask arrays: those that make up X, then y, then the weights if there are any."""
         return (*self.parts, *(a for a in (self.y, self.sample_weight) if a is not None))
 
     def chunks(self) -> list[tuple[Delayed, ...]]:
-        """Return the chunks of X as Delayed; those of the target part come with y and weights."""
+        """Return a tuple of Delayed for each chunk of X, in row-major order.
+
+        The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
+        and ``(X,)`` in the other column chunks.
+        """
         chunks = delayed_chunks(*self.arrays)
         X = np.hstack(chunks[: len(self.parts)])
-        # y has a single column chunk, so the chunks of y and the weights flatten to one per row.
+        # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
         targets = zip(*(column.ravel() for column in chunks[len(self.parts) :]), strict=True)
         return [
             (chunk, *target) if number == self.target_part else (chunk,)
@@ -400,7 +406,7 @@ def needs_cluster(graph: Mapping[Any, Any]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
     return any(
         type(task).__module__.startswith("distributed")
-        # A frame built on persisted data refers to its keys but omits its tasks from the graph.
+        # A frame built on persisted data depends on keys whose tasks are not in its graph.
         or not graph.keys() >= getattr(task, "dependencies", frozenset())
         for task in graph.values()
     )
@@ -497,10 +503,11 @@ def _check_matrix(X: da.Array) -> da.Array:
 def read_ahead(
     blocks: Iterable[T | BlockLoader], n_ahead: int = READ_AHEAD
 ) -> Iterator[T | RawBlock]:
-    """Yield blocks, prefetching the next two while the current one is in use.
+    """Yield blocks in order, prefetching the next two while the current one is in use.
 
-    This keeps two requests in flight to a slow store and lets decoding use two cores. With
-    ``n_ahead=0``, a block is loaded only once the earlier ones are no longer in use.
+    Each item of ``blocks`` is a loader, or a tuple that is already loaded and is yielded as is.
+    Prefetching keeps two requests in flight to a slow store and lets decoding use two cores. With
+    ``n_ahead=0``, a chunk is loaded only once the earlier blocks are no longer in use.
     """
     with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="dml-read-ahead") as readers:
         pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
@@ -525,7 +532,7 @@ def read_ahead(
 def _take_read(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
-    """Yield the blocks that come from a single read."""
+    """Yield the blocks, slicing each that is not yet loaded from the chunk in ``reading``."""
     for block in blocks:
         if isinstance(block, tuple):
             yield block

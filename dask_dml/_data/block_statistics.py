@@ -28,11 +28,12 @@ from dask_dml._matrix.statistics import (
 )
 from dask_dml._utils.typing import Array
 
-# Quantile levels kept for the whole table, in steps of 0.5 %, and the indices of those displayed.
+# `RANKS` holds the quantile levels that are kept for the whole table, in steps of 0.5 %.
+# `SHOWN_RANKS` indexes the levels that are displayed: 1, 5, 25, 50, 75, 95 and 99 %.
 RANKS = np.linspace(0.0, 1.0, 201)
 SHOWN_RANKS = [2, 10, 50, 100, 150, 190, 198]
-# Sample sizes in rows for the whole table and for one block. With 99 % probability, the rank error
-# of their quantiles is below 0.6 % and 1.5 % respectively.
+# Quantiles are estimated from this many random rows of the whole table, and of each block. With
+# 99 % probability, the rank error is below 0.6 % for the table and below 1.5 % for a block.
 _SAMPLE_ROWS = 2**16
 _BLOCK_SAMPLE_ROWS = 2**13
 # The whole-table sample is capped at this many values (256 MB), so wide tables get fewer rows.

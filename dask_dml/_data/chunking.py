@@ -27,8 +27,8 @@ Shape = tuple[int, ...]
 # The half-open range (start, stop) along each axis.
 Region = tuple[tuple[int, int], ...]
 
-# For 32 MiB or more, glibc's malloc maps fresh pages for each array and unmaps them on free. That
-# makes larger blocks more than twice as slow to decode per byte.
+# For an array of 32 MiB or more, glibc's malloc maps fresh pages and unmaps them on free. Blocks
+# of that size take more than twice as long per byte to decode, so we stay just below it.
 BLOCK_BYTES = 32_000_000
 # Below this size, the per-block overhead of one task and one file becomes noticeable.
 SMALL_BLOCK_BYTES = 4_000_000
@@ -37,9 +37,10 @@ _BLOCKS_PER_MEMORY = 32
 _COLUMN_PARTS = 4
 # The number of blocks is rounded up to a multiple of this, to balance 2, 4 or 8 workers.
 _FAIR_MULTIPLE = 8
-# The user's chunks are split into at least 12 parts in total, which balances any small cluster.
+# To balance a small cluster, `split_rows` splits any chunk that holds more than 1/12 of the data.
+# Chunks of up to 4 MB are never split, so small data can have fewer than 12 blocks.
 MIN_PARTS = 12
-# With this limit, one of Dask's default 128 MiB chunks is split into four parts.
+# `split_rows` also splits any chunk above this size: Dask's default 128 MiB gives four blocks.
 PART_BYTES = 2**25
 
 _MANY_BLOCKS = 64
@@ -198,9 +199,11 @@ def split_rows(
     """Split chunks that are too large to be distributed evenly among workers.
 
     ``row_chunks`` and ``chunk_nbytes`` give the number of rows and bytes in each chunk. For each
-    chunk, the result lists the row counts of its parts, which differ by at most one. The number of
-    parts is the smallest power of two for which no part exceeds ``total bytes / min_parts``, a
-    limit that is clipped to between 4 MB and 32 MiB. A part with a single row may exceed the limit.
+    chunk, the result lists the row counts of its parts, which differ by at most one.
+
+    The size limit for a part is ``sum(chunk_nbytes) / min_parts``, clipped to between 4 MB and
+    32 MiB. The number of parts is doubled until they meet that limit, or until there would be
+    more parts than rows.
 
     Examples
     --------

@@ -51,8 +51,8 @@ ASYNCHRONOUS = (
 def sent_once_if_large(function: Callable[..., Any]) -> Any:
     """Wrap a function in its own task if it holds a large model, so that it is sent only once.
 
-    Small functions are returned unchanged, because Dask cannot fuse tasks that share a dependency
-    with the tasks that read their input.
+    Small functions are returned unchanged. A separate task would be a dependency of every task
+    that calls the function, and would stop Dask from fusing those tasks with the reads of data.
     """
     if len(cloudpickle.dumps(function)) <= _SMALL_BYTES:
         return function
@@ -156,7 +156,8 @@ THIS_PROCESS = "this process"
 class Worker:
     """A process that runs tasks. ``name`` is a Dask worker's address, or "this process".
 
-    ``memory_bytes`` is the worker's memory limit, or the free memory of this process.
+    ``memory_bytes`` is the worker's memory limit. For this process, or a worker without a limit,
+    it is the free memory of this machine.
     """
 
     name: str

@@ -54,10 +54,14 @@ from dask_dml.errors import DataError
 def unwrap_array(values: Any, argument: str) -> Any:
     """Normalise the many supported input types to the few that the rest of this module accepts.
 
-    An xarray DataArray is replaced by its underlying array. Zarr, HDF5 and other chunked arrays
-    become dask arrays aligned with their chunks, masked values become missing values, and polars
-    and PyArrow data becomes pandas data. Everything else is returned unchanged. For inputs that the
-    user must convert first, a DataError explains how.
+    - An xarray DataArray is replaced by its underlying array.
+    - Zarr, HDF5 and other chunked arrays become dask arrays aligned with their chunks.
+    - Masked values become missing values.
+    - polars data, PyArrow data and dicts become pandas data.
+    - A dask DataFrame from `EncodedRows.to_frame` is replaced by the array it was made from.
+
+    Everything else is returned unchanged. For inputs that the user must convert first, a DataError
+    explains how.
     """
     module = type(values).__module__.partition(".")[0]
     if module == "xarray":
@@ -163,7 +167,8 @@ def read_local_features(X: Any) -> Any:
     if isinstance(X, np.ndarray) and X.ndim == 2 and X.dtype.kind in "OSU":
         import pandas as pd
 
-        # scikit-learn would accept numeric-looking strings, but it rejects mixed objects itself.
+        # scikit-learn would parse strings such as "1.5", so `object_block` has to reject them.
+        # Arrays of mixed types are left to scikit-learn's own validation.
         if pd.api.types.infer_dtype(X.ravel(), skipna=True) != "mixed":
             return object_block(X)
     return X
@@ -191,11 +196,11 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
 
 
 def lazy_arrays(**given: Any) -> dict[str, da.Array]:
-    """Convert features and their accompanying columns to dask arrays, without computing anything.
+    """Convert features, targets, weights and ids to dask arrays, without computing anything.
 
     Pass each value under its argument name, after `unwrap_array`. X holds the features and becomes
     a numeric matrix; a DataError lists any non-numeric columns. Arguments that are None are
-    omitted. Arrays made from frames have unknown chunk sizes.
+    omitted. Arrays made from frames usually have unknown chunk sizes.
     """
     warn_of_order(*given.values())
     arrays: dict[str, da.Array] = {}

@@ -50,7 +50,10 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
 
 
 class Sliced:
-    """A sliceable wrapper whose random token stops Dask from copying or reading data to hash it."""
+    """Wraps an array or DataFrame so that Dask can slice it by position.
+
+    Its token is random, which stops Dask from copying or reading the data to hash it.
+    """
 
     def __init__(self, values: Any, dtype: Any) -> None:
         self.values, self.name = getattr(values, "iloc", values), uuid.uuid4().hex
@@ -97,10 +100,12 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
 class LazyRows(da.Array):
     """A dask array of per-row results, such as predictions, whose length is computed on demand.
 
-    Dask does not know how many rows a frame has. `len` of a dask frame computes the number, but
-    `len` of a dask array of unknown length fails, and scikit-learn's metrics call it. Operators
-    such as ``y - predictions`` also fail if Dask knows the length of y. Both work with this class,
-    and operators compute nothing if y has the same number of chunks.
+    Dask does not know how many rows a frame has, so arrays made from a frame have unknown length.
+    Two things fail for an ordinary dask array of unknown length, but work with this class:
+
+    - `len`, which scikit-learn's metrics call.
+    - Operators such as ``y - predictions``, where the length of y is known. They compute nothing
+      if y has the same number of chunks.
     """
 
     __slots__ = ()
@@ -116,7 +121,11 @@ class LazyRows(da.Array):
 
 
 def _with_lengths(operands: Sequence[Any]) -> list[Any]:
-    """Infer the unknown chunk sizes of `LazyRows` operands from another operand's chunks."""
+    """Return the operands, filling in the unknown chunk sizes of each `LazyRows` among them.
+
+    The sizes are copied from another operand with as many chunks, or are computed if that
+    operand is chunked differently. They stay unknown if no other operand has a known length.
+    """
     resolved = []
     for rows in operands:
         if isinstance(rows, LazyRows) and known_lengths(rows) is None:
@@ -140,7 +149,7 @@ def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any
     return apply
 
 
-# For `y - predictions`, Python tries the subclass first, but only if it overrides the operator.
+# For `y - predictions`, Python prefers `LazyRows.__rsub__` only if this subclass overrides it.
 for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor"):
     for _operator in (f"__{_name}__", f"__r{_name}__"):
         setattr(LazyRows, _operator, _with_inferred_lengths(getattr(da.Array, _operator)))
@@ -153,9 +162,9 @@ def map_rows(
 ) -> Any:
     """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
 
-    The function must return an array of type ``dtype`` with shape (n,), or (n, width) if ``width``
-    is given; a tuple adds several axes. A function that holds a large model is sent to each worker
-    once.
+    ``width`` describes the array of type ``dtype`` that the function returns for n rows: 0 means
+    shape (n,), an integer means (n, width), and a tuple means (n, *width). A function that holds a
+    large model is sent to each worker once.
     """
     if not isinstance(X, da.Array):
         return function(X)
@@ -202,7 +211,7 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
 def join_chunks(
     parts: Sequence[Any], converter: Callable[[Any], Any], chunks: Any, meta: Any
 ) -> da.Array:
-    """Build a dask array whose chunks, in C order, are ``converter`` applied to Delayed parts.
+    """Build a dask array with one chunk, ``converter(part)``, per Delayed in ``parts`` (C order).
 
     With `from_delayed` and `concatenate`, Dask would count the memory of each part several times,
     and spill parts to disk even though they fit in memory.
@@ -220,7 +229,7 @@ def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
     """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
     arrays = {"X": X, **columns}
     if all(np.isnan(a.shape[0]) and a.numblocks[0] == X.numblocks[0] for a in arrays.values()):
-        return arrays  # They come from the same frame, or were selected by the same mask.
+        return arrays  # We assume that they come from one frame, or were selected by one mask.
     X, *known = with_known_chunks(*arrays.values())
     aligned = {"X": X}
     for name, column in zip(columns, known, strict=True):
@@ -259,7 +268,8 @@ def mean_of_rows(
 ) -> da.Array:
     """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
 
-    For federated data, ``keep`` pins each block's sum to the party that holds the block.
+    For federated data, ``keep`` receives the array of per-block sums, and pins each sum to the
+    workers of the party that holds the block.
     """
     if keep is not None:
         weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight

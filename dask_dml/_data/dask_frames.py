@@ -38,11 +38,11 @@ def is_dask_frame(values: Any) -> bool:
 
 
 def freeze_frames(*frames: Any) -> list[Any]:
-    """Freeze the partitioning of dask frames; see `dask_dml._compat.dask`.
+    """Return equivalent dask frames whose partitions Dask's optimiser can no longer change.
 
-    Call this before indexing or counting partitions. Results that users may assign to their own
-    frame must be built on the unfrozen frame instead, so that Dask can see that the two are
-    aligned.
+    Call this before indexing or counting partitions; `dask_dml._compat.dask` explains why. Results
+    that users may assign to their own frame must be built on the unfrozen frame instead, so that
+    Dask can see that the result and the frame are aligned.
     """
     from dask_dml._compat.dask import freeze_partitions
 
@@ -80,13 +80,13 @@ def _known_partitions(frame: Any) -> tuple[int, ...] | None:
 class FrameEncoding:
     """A dask DataFrame together with the function that converts its partitions to blocks.
 
-    - ``converter``: that function. If it is large, pass it as a Delayed so that it is sent once
-      rather than with every partition.
+    - ``converter``: the function that converts a partition. If it is large, pass it as a Delayed
+      so that it is sent once rather than with every partition.
     - ``columns``: the names of the resulting features.
-    - ``row_nbytes``: the size of an encoded row, which can be less than its shape suggests.
+    - ``row_nbytes``: the bytes per encoded row, which can be fewer than for a dense row.
     - ``lengths``: the number of rows in each partition, if known.
-    - ``surrogate``: a summary or surrogate sample on which a later transformer can be fitted
-      without reading the frame again; see `dask_dml._data.columns.surrogate`.
+    - ``surrogate``: a summary or small sample that stands in for the data, so that a later
+      transformer can be fitted without reading the frame; see `dask_dml._data.columns.surrogate`.
     - ``dataset``: the dataset that these rows come from, if any.
     - ``has_codes``: whether the blocks are `CategoricalBlock` objects.
     - ``meta``: an empty block, if the blocks are not dense matrices.
@@ -134,9 +134,9 @@ def unchanged(part: Any) -> Any:
 class EncodedRows(LazyRows):
     """The blocks of a `FrameEncoding`, as a dask array with named columns.
 
-    `lazy_arrays` goes back to the underlying frame, so that a target from the same frame is
-    computed together with these blocks. Persisted blocks are used as they are. Other libraries see
-    category codes as a sparse one-hot encoding.
+    Unless the blocks are persisted, `lazy_arrays` rebuilds them from ``encoding.frame``, so that
+    features and a target from the same frame are computed together. Other libraries see category
+    codes as a sparse one-hot encoding.
     """
 
     encoding: FrameEncoding
@@ -200,7 +200,7 @@ class EncodedRows(LazyRows):
             result._transformed = (
                 tokenize(result),
                 self,
-            )  # `unwrap_array` recovers this array from it.
+            )  # `unwrap_array` uses `_transformed` to get this array back from the DataFrame.
         return result
 
     def __dask_postpersist__(self) -> Any:
@@ -293,7 +293,7 @@ def compose_converters(first: Any, second: Any) -> Any:
 
 
 def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
-    """Bind ``converter`` as the function's next argument; the result is Delayed if it is."""
+    """Return ``partial(function, converter)``, as a Delayed if ``converter`` is a Delayed."""
     return (delayed(partial, pure=True) if isinstance(converter, Delayed) else partial)(
         function, converter
     )
@@ -370,10 +370,12 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
             meta=first._meta,
         )
         if len(frames) == 1:
-            # With several groups, optimising each separately would read the source once per group.
+            # We optimise only if all frames are converted together. Optimising several `joined`
+            # frames separately would make each of them read their common source again.
             joined = joined.optimize()
         for key, task in dict(joined.__dask_graph__()).items():
-            # `from_delayed` stores aliases under other keys, and fusing would lose them.
+            # `from_delayed` stores an Alias under a key other than the Alias's own. Task fusion
+            # would lose such an Alias, so we recreate it with the matching key.
             tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
         is_known = lengths is not None and len(lengths) == joined.npartitions
         converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))

@@ -286,7 +286,7 @@ class Dataset:
 
     @property
     def uid(self) -> str:
-        """Unique identifier, which changes even when a dataset overwrites the same store."""
+        """Unique identifier; a dataset that overwrites this one in its store gets a new one."""
         return str(self._manifest["uid"])
 
     def __dask_tokenize__(self) -> tuple[str, str]:

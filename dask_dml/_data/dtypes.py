@@ -59,10 +59,11 @@ _OBJECT_TYPES = {
     "period": "dates",
 }
 NUMERIC = ("bool", "integer", "single", "float")
-# The kinds of column. The kind follows from the type, and determines how the column is read.
+# How a column is read: as numbers, categories or times. `kind_of` derives this from its type.
 NUMBER, CATEGORY, TIME = "number", "level", "time"
 _KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
-# Format for text in a column that was numeric during fit, where the role of a comma is unknown.
+# The number format for text in a column that was numeric during fit. It leaves open whether a
+# comma is a decimal mark or a thousands separator.
 ANY_FORM = NumberFormat("")
 # Text is parsed as numbers or times if at least this fraction of the values can be. The remaining
 # values may be missing-value markers.
@@ -122,8 +123,7 @@ def type_of(column: pd.Series[Any]) -> str:
 
     The name is "bool", "integer", "single" (float32), "float", "text", "dates", "durations",
     "mixed", or pandas' own name for the dtype. It is "" for an object column in which all values
-    are
-    missing.
+    are missing.
     """
     import pandas as pd
 
@@ -476,7 +476,10 @@ def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
 def read_codes(
     column: Column, codes: Mapping[str, int], other: int, missing: int
 ) -> NDArray[np.int32]:
-    """Map categories to ``codes``, using ``other`` if unknown and ``missing`` if missing."""
+    """Return the code of each value in a column, looked up in ``codes`` by category name.
+
+    Values that are not in ``codes`` get the code ``other``. Missing values get ``missing``.
+    """
     indices: Any = range(len(column))
     categories: Any = column
     if not isinstance(column, list):
@@ -555,8 +558,9 @@ def _read_time(value: Any, zone: str | None, form: str) -> Any:
 def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
     """Infer a sort key for a column of ordered categories, numbers or times, even if they are text.
 
-    Strings that differ only in their digits, such as "2024-W05" or "05/2023", are sorted by year
-    and then by the other number. Returns None if the order is ambiguous.
+    The key is a function that converts the column to sortable values. Strings that differ only in
+    their digits, such as "2024-W05" or "05/2023", are sorted by year and then by the other number.
+    Returns None if the order is ambiguous.
     """
     import pandas as pd
 

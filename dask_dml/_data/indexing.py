@@ -166,9 +166,11 @@ def locate_rows(
 ) -> tuple[list[int], list[slice | NDArray[np.int32]], NDArray[np.int32] | None]:
     """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be in any order.
 
-    Returns the block indices, the block-relative rows to take from each block, and the permutation
-    that restores the requested order (None if the rows are already in order). Indices are int32 to
-    keep the tasks that carry them small.
+    Returns three values, whose index arrays are int32 to keep the tasks that carry them small:
+
+    - the indices of the blocks that contain any of the rows;
+    - for each of these blocks, the rows to take, counted from the block's first row;
+    - the permutation that puts the stacked rows in the requested order, or None if not needed.
     """
     edges = np.cumsum((0, *row_chunks))
     block = np.searchsorted(edges, rows, side="right") - 1

@@ -47,8 +47,8 @@ _FLOATS = (np.float64, np.float32)
 # summary or during prediction.
 _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
 
-# Every estimator imports this module, so from here on scikit-learn can index dask frames.
-# Workers do not import it at start-up, so they do not wait for dask.dataframe.
+# This lets scikit-learn select rows of dask frames. It runs here because every estimator imports
+# this module, whereas workers do not at start-up and so avoid the slow import of dask.dataframe.
 register_accessors()
 
 
@@ -110,7 +110,7 @@ def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
 
 
 def _is_dataset(X: Any) -> bool:
-    # Encoded tables come from the same package, but have ``columns`` instead of ``feature_names``.
+    # The module test also matches encoded tables, but only datasets have `feature_names`.
     return type(X).__module__.startswith("dask_dml._data.") and hasattr(X, "feature_names")
 
 
@@ -141,7 +141,7 @@ class Rows:
         return any(party.is_pinned for party in getattr(self.dataset, "owners", ()))
 
     def refuse_pinned(self, what: str) -> None:
-        """Reject pinned data, because ``what`` would move per-row values off its workers."""
+        """Raise IncompatibleError for pinned data; ``what`` names the operation in the message."""
         if self.is_pinned:
             parties = ", ".join(repr(party.name) for party in self.dataset.owners)
             raise IncompatibleError(
@@ -195,8 +195,8 @@ class Rows:
         """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
 
         Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
-        scikit-learn, whose errors name ``estimator``. `map_rows` can apply a function to either
-        kind of result. Pinned data is rejected, because Dask could compute the array on any worker.
+        scikit-learn, whose errors name ``estimator``. Data that is pinned to parties is rejected,
+        because Dask could compute the array on any worker.
         """
         self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
         if self.is_lazy:

@@ -88,11 +88,11 @@ _CALL_PACKED = packed_function(call_packed)
 def pack_call(
     function: Callable[..., Any], arguments: Sequence[Any], reference_type: type[Any]
 ) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
-    """Return the function and the three arguments of a task that makes the given call.
+    """Return a task, as a function and its three arguments, that runs ``function(*arguments)``.
 
     Instances of ``reference_type``, at any depth in ``arguments``, stand for the result of the task
-    that their ``key`` names. They are left unpacked in the last argument, so that Dask can see the
-    task's dependencies.
+    that their ``key`` names. These references are not pickled, but listed in the last item of the
+    returned tuple, so that Dask can see the task's dependencies.
     """
     file = io.BytesIO()
     packer = _Packer(file, reference_type)
@@ -119,7 +119,10 @@ def packed_tasks(collections: Sequence[C]) -> list[C]:
 
 @dataclass(frozen=True)
 class _Dependency:
-    """A reference to another task's result. Unlike `TaskRef`, it never occurs inside a task."""
+    """A reference to another task's result, which `pack_call` leaves out of the pickle.
+
+    `TaskRef` cannot serve here, because the task being pickled contains `TaskRef` objects itself.
+    """
 
     key: Any
 

@@ -27,7 +27,8 @@ _MAX_LISTED_COLUMNS = 20
 _LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.")
 
 
-# Takes the row count and the findings of each partition, and returns a message per column.
+# A function that takes (number of rows, problems by column) for each partition, and returns a
+# warning message for each affected column.
 DescribeFindings: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
 
 # The columns that the current search or cross-validation has already warned about.
@@ -78,8 +79,8 @@ class PartitionFindings:
     """Collects per-column problems from all partitions of a table, and issues a single warning.
 
     The warning is issued when every partition has been encoded, or when the table is garbage
-    collected. On a worker, this object is unpickled as a proxy that sends its findings to the
-    original, so findings must be plain values.
+    collected. On a worker, this object is unpickled as a proxy that sends the problems
+    (``findings``) to the client as a Dask event, so they must be plain values such as strings.
     """
 
     def __init__(self, describe: DescribeFindings) -> None:
@@ -101,7 +102,7 @@ class PartitionFindings:
         return _TOPIC  # A constant token lets Dask deduplicate the encoding of equal rows.
 
 
-# The active collectors of this process by call ID, and the clients subscribed to their events.
+# This process's live `PartitionFindings` by call ID, and the clients subscribed to `_TOPIC`.
 _collectors: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
 _subscribed_clients: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -112,7 +113,8 @@ class _Findings:
     def __init__(self, describe: DescribeFindings) -> None:
         self._caller, self._warned = _get_call_site(), _warned_columns.get()
         self.describe = describe
-        # Findings are grouped by the partition count, which can differ between computations.
+        # `_parts[n_partitions][partition]` holds (n_rows, findings). The outer key is needed
+        # because Dask may partition the same table differently in each computation.
         self._parts: dict[int, dict[int, tuple[int, Mapping[str, Any]]]] = {}
         self._is_open, self._lock = True, threading.Lock()
 
@@ -132,7 +134,8 @@ class _Findings:
             if not (self._is_open and self._parts):
                 return
             problems = self.describe([*self._parts.popitem()[1].values()])
-            self._is_open = not problems  # `head` may have seen only the first partition
+            # Without problems so far we keep collecting: `head` may have read only one partition.
+            self._is_open = not problems
         _warn_of_columns(problems, "", self._caller, self._warned)
 
 

@@ -1,4 +1,7 @@
-"""The dask Series that `predict` returns. Import it lazily, as dask.dataframe is slow to load."""
+"""The dask Series that `predict` returns.
+
+Import this module lazily, because dask.dataframe is slow to load.
+"""
 
 from __future__ import annotations
 

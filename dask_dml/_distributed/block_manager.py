@@ -52,9 +52,11 @@ if TYPE_CHECKING:
 
 # Maps each column block to the workers that hold it.
 Holders = Mapping[int, Sequence[str]]
-# Submits one task of an attempt, given a function and its arguments. The task goes to the attempt's
-# worker unless `worker` is given, and may run nowhere else if `is_owned` is true. `name`
-# distinguishes the tasks of one attempt, and `nbytes` is the size of the arguments sent.
+# Submits one task of an attempt, given a function and its arguments. Its keyword arguments are:
+# - `worker`: where to run the task, by default on the attempt's worker.
+# - `is_owned`: whether the task uses a party's data, so that Dask must not move it.
+# - `name`: numbers that distinguish the tasks of one attempt.
+# - `nbytes`: the size of the arguments, which counts towards the round's traffic.
 SubmitTask = Callable[..., Future[Any]]
 
 # Maximum number of seconds that the next round waits for lost blocks to be recomputed.
@@ -62,7 +64,10 @@ RECOMPUTE_S = 10.0
 
 
 class TaskRecord(NamedTuple):
-    """Which column blocks a task evaluated, where and how fast. `blas` is empty if unused."""
+    """The worker, column blocks and compute time of one task.
+
+    `blas` names the BLAS library that the task used, or is empty if it used none.
+    """
 
     worker: str
     column_blocks: tuple[int, ...]
@@ -73,15 +78,17 @@ class TaskRecord(NamedTuple):
 class _BlockData(NamedTuple):
     """The location of one column block: the futures of its chunk and its rows in that chunk.
 
-    If the column block is streamed, ``X`` is a loader instead of a future. Without vertical
-    partitioning, that loader also reads ``y`` and the weights, and all steps are repeated after
-    each read. With it, only one column block per block holds ``y`` and the step results.
+    If the column block is streamed, ``X`` is a loader instead of a future.
+
+    - Without vertical partitioning, the loader also reads ``y`` and the weights, and every `Step`
+      is applied again after each read.
+    - With vertical partitioning, only one column block of each block has ``y`` and ``kept``.
     """
 
     X: Any
     y: Any = None
     sample_weight: Any = None
-    kept: Any = None  # results of the steps so far, as one dict
+    kept: Any = None  # a dict with the results of every `Step` applied so far
     rows: RowRange = WHOLE
 
     @property
@@ -122,7 +129,7 @@ class BlockManager:
             if not executor.is_resident:
                 load = source.chunk_loaders if self.has_column_parts else source.loaders
                 self._readers = load()
-        # Whether some blocks are streamed with all their columns, rather than part by part.
+        # Whether some blocks are streamed as whole rows, rather than one column part at a time.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
         self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
@@ -144,7 +151,11 @@ class BlockManager:
         return self._columns.in_block(block)[self._columns.target_part]
 
     def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
-        """Choose a worker for a column block, preferring ``worker`` if the party may use it."""
+        """Return ``worker``, unless the column block belongs to a party that cannot use it.
+
+        In that case, return the party's worker with the fewest column blocks. Workers in
+        ``avoided`` are only used if the party has no others.
+        """
         if not (party := self._columns.party(number)):
             return worker
         candidates = self._workers_of(party)
@@ -300,7 +311,10 @@ class BlockManager:
             self._data[column_block] = self._data[column_block]._replace(kept=kept)
 
     def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
-        """Return the arguments of `cut_block`, with futures only for the parts in ``reads``."""
+        """Return the block's arguments for `cut_block`: X, y, sample_weight, rows and kept.
+
+        All but the rows are replaced by None unless ``reads`` names them.
+        """
         held = self._data[self._get_target_column_block(block)]
         names = held._fields[:4]
         X, y, weight, kept = (getattr(held, name) if name in reads else None for name in names)
@@ -362,8 +376,8 @@ class BlockManager:
     ) -> tuple[list[int], Holders]:
         """Return the column blocks that must be recomputed, and the workers holding each block.
 
-        A column block must be recomputed if its task failed, if it is stranded, or if only avoided
-        workers hold it.
+        A column block must be recomputed if its task failed, if `is_stranded` applies to it, or if
+        only workers in ``avoided`` hold it.
         """
         stranded = set(filter(self._is_stranded, column_blocks))
         resident = {
@@ -386,7 +400,7 @@ class BlockManager:
     def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
         """Recompute column blocks where possible, and return the ones that were recomputed."""
         if self._streams_rows:
-            # The remaining workers have no memory to spare, so these blocks are streamed from now.
+            # The remaining workers have no memory to spare, so these blocks become streamed.
             recomputed = {b for b in column_blocks if self._data[b].futures}
             for block in recomputed:
                 self._data[block] = _BlockData(self._readers[block])
@@ -467,7 +481,7 @@ class BlockManager:
         return moved
 
     def _copy(self, column_block: int, worker: str) -> None:
-        """Copy a column block to its assigned worker from ``worker``, which holds its chunk."""
+        """Copy a column block to its assigned worker. ``worker`` currently holds its chunk."""
         held = self._data[column_block]
         if not isinstance(held.X, Future):
             return
@@ -561,8 +575,8 @@ def find_persisted_ancestor(
 ) -> Future[Any] | None:
     """Search a task and its ancestors for data already on the cluster, and return its future."""
     pending = [key]
-    # Only the nearest ancestors are searched. Data with more ancestors than that has been shuffled,
-    # so no single worker holds its inputs.
+    # At most 64 tasks are searched. A chunk with more ancestors than that comes from a shuffle, so
+    # no single worker holds its inputs.
     for _ in range(64):
         if not pending:
             return None

@@ -68,8 +68,9 @@ _FEW_SHARDS = 2
 _CHAIN_ROUNDS = 16
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
-# With vertical partitioning, every shard sends a full gradient in addition to its scores. To limit
-# that traffic, a worker gets at most n_rows / (_GRADIENT_ROWS * n_columns) shards.
+# With vertical partitioning, each shard sends a gradient of n_columns values. To keep that traffic
+# small next to the per-row scores, a worker gets at most n_rows / (_GRADIENT_ROWS * n_columns)
+# shards.
 _GRADIENT_ROWS = 5
 
 
@@ -186,10 +187,11 @@ class ClusterExecutor(Executor):
         self.blocks.derive(step)
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        """Pass a state through all blocks in order, one round per run of blocks on a worker.
+        """Pass ``state`` through all blocks in order, calling ``function(state, block)`` on each.
 
-        The state moves directly between workers. Each worker keeps its latest state, so that Dask
-        only has to repeat a few blocks if a worker is lost.
+        Each round covers consecutive blocks on one worker, and the state moves directly between
+        workers. Each worker keeps its latest state, so that Dask only has to repeat a few blocks if
+        a worker is lost.
         """
         passed: Any = state
         latest_states: dict[str, Any] = {}
@@ -257,7 +259,7 @@ class ClusterExecutor(Executor):
 
     def _compute_memory_budgets(self) -> dict[str, float]:
         """Return each worker's byte budget for resident blocks: at least 1, or inf if unlimited."""
-        # A table partition is larger than its encoded block, and needs extra memory while read.
+        # Reading a table partition takes extra memory, since it is larger than the encoded block.
         read_nbytes = 0.0 if self._is_on_cluster else self.source.read_nbytes
         in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
         return {
@@ -338,7 +340,7 @@ class ClusterExecutor(Executor):
         return shards
 
     def _update_speeds(self, round_: ClusterRound[Any]) -> dict[str, float]:
-        """Update the worker speed estimates from a round, and return each one's compute time."""
+        """Update the speed estimates, and return each worker's compute seconds per thread."""
         busy_s: dict[str, float] = {}
         done: dict[str, float] = {}
         for record in round_.records:
@@ -388,7 +390,7 @@ class ClusterExecutor(Executor):
         Returns the fault events that occurred since the previous round.
         """
         earlier = self._rounds_s.setdefault(kind, [])
-        # We read the suspects before the events, so that the log has an event for every suspect.
+        # Suspect workers are read before the events, so that the log has an event for each of them.
         unavailable = self.monitor.unavailable
         self.log.read_monitor()
         # A worker whose blocks were evaluated by others may be dead even though its event has not
@@ -408,7 +410,7 @@ class ClusterExecutor(Executor):
         arrived = (self.workers.threads.keys() | incompatible.keys()) - before.keys()
         gone = [worker for worker in before if worker not in current]
         self._unavailable = frozenset(unusable)
-        # Departures are reported first, because moving blocks erases which ones a worker had.
+        # Departures are reported before rebalancing, while we still know each worker's blocks.
         for worker in gone:
             self._report_departure(worker, round_)
         n_moved = 0

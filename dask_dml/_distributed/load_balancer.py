@@ -24,7 +24,7 @@ from dask_dml._engine.residency import group_reads
 TOLERANCE = 1.05
 # A worker's estimated speed is clipped to within this factor of the median.
 _MAX_RATIO = 20.0
-# The tighter clipping factor for rounds shorter than `UNEVEN_S`, whose timings are mostly noise.
+# Replaces `_MAX_RATIO` in rounds shorter than `UNEVEN_S`, whose timings are mostly noise.
 _MAX_RATIO_SHORT = 2.0
 # Factor by which the estimated speed of a worker without blocks grows per round.
 _IDLE_SPEED_GROWTH = 1.2
@@ -32,11 +32,12 @@ _IDLE_SPEED_GROWTH = 1.2
 # it would with perfectly balanced loads.
 _UNEVEN = 1.4
 UNEVEN_S = 0.5
-# A move is reviewed once the short rounds that follow it add up to this many seconds.
+# After blocks have moved, the placement is checked again ("reviewed") once rounds shorter than
+# `UNEVEN_S` add up to this many seconds.
 _REVIEW_S = 3.0
 # A review uses this threshold instead of `_UNEVEN`, because averaged speeds are less noisy.
 _UNEVEN_REVIEWED = 1.12
-# The speed assumed before the first round, and the number of rounds in a typical fit.
+# The speed assumed before the first round, in bytes per second, and the rounds of a typical fit.
 _INITIAL_SPEED = 1e9
 USUAL_ROUNDS = 20
 # Target duration of a shard, chosen to dwarf the few milliseconds of overhead per task. More than 4
@@ -60,9 +61,9 @@ def assign_blocks(
     - ``block_nbytes``: size of each block in bytes.
     - ``capacity``: speed of each worker, in any unit. Bytes are assigned in proportion to it.
     - ``holders``: the workers that already hold each block.
-    - ``worth``: how many bytes are worth transferring to take one byte of load off the busiest
-      worker, assuming a speed of 1. It equals the number of remaining rounds times the ratio of
-      network bandwidth to evaluation speed. It is positive, and infinite if moving is free.
+    - ``worth``: the break-even number of bytes to transfer per byte of load removed from the
+      busiest worker, at a capacity of 1. It equals remaining rounds * network bandwidth /
+      evaluation speed. It is positive, and infinite if moving is free.
 
     Returns a mapping from blocks to workers.
     """
@@ -140,7 +141,10 @@ def limit_capacity(
 
 
 def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> dict[int, str]:
-    """Split blocks among workers by quota, keeping adjacent blocks together so their sums merge."""
+    """Split blocks among workers so that each gets bytes in proportion to its ``quota``.
+
+    Each worker gets consecutive blocks, because `TreeSum` can merge the sums of adjacent blocks.
+    """
     workers, boundaries = list(quota), list(accumulate(quota.values()))
     scale = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
     placed = {}
@@ -215,7 +219,8 @@ def cut_shards(
 class WorkerSpeeds:
     """Running estimates of the speed of each worker in a cluster.
 
-    Once a fit has exceeded ``expected_rounds``, we assume that it is halfway done.
+    ``expected_rounds`` is the number of rounds in which moving a block must pay off. A fit that has
+    already run longer than that is assumed to run as many rounds again.
     """
 
     def __init__(self, block_nbytes: Sequence[float], expected_rounds: int = USUAL_ROUNDS) -> None:
@@ -226,7 +231,7 @@ class WorkerSpeeds:
         # Speeds measured in short rounds since the last move, and the time left until its review.
         self._since_move: dict[str, list[float]] = {}
         self._review_in_s = math.inf
-        self._has_mean_speeds = False  # true only in the round of a review
+        self._has_mean_speeds = False  # true for one round after `_review` has averaged the speeds
 
     def learn(
         self,
@@ -247,7 +252,8 @@ class WorkerSpeeds:
         for worker in self._speed.keys() - measured.keys() - late:
             speed = self._speed[worker]
             self._speed[worker] = max(speed, min(speed * _IDLE_SPEED_GROWTH, typical))
-        # A worker's first task includes imports and data loading, so it is not held against it.
+        # A worker's first task includes imports and data loading, so its first measured speed is
+        # raised to at least the median.
         untried = (measured.keys() | late) - self._tried
         for worker, speed in measured.items():
             self._speed[worker] = max(speed, typical) if worker in untried else speed
@@ -260,9 +266,9 @@ class WorkerSpeeds:
             self._review(measured, busy_s)
 
     def note_move(self) -> None:
-        """Record that blocks were moved, and schedule a review of the move."""
-        # A move made by a review is final. Otherwise a block that is slow on every worker would be
-        # moved forever.
+        """Record that blocks were moved, and check the placement again after `_REVIEW_S`."""
+        # A move that results from such a check is not checked again. Otherwise a block that is slow
+        # on every worker would be moved forever.
         if not self._has_mean_speeds:
             self._since_move, self._review_in_s = {}, _REVIEW_S
 
@@ -288,7 +294,11 @@ class WorkerSpeeds:
         }
 
     def worth(self, n_rounds_so_far: int, bandwidth: float) -> float:
-        """Estimate ``worth`` for `assign_blocks`: the bytes worth moving per byte of load saved."""
+        """Return the break-even number of bytes to transfer per byte of load removed.
+
+        A block is transferred once, at ``bandwidth`` bytes per second, but the time saved by moving
+        it recurs in every remaining round. The result is the ``worth`` argument of `assign_blocks`.
+        """
         typical = self._typical(self._speed, _INITIAL_SPEED)
         return max(n_rounds_so_far, self._expected_rounds) * bandwidth / typical
 

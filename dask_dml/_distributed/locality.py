@@ -114,7 +114,7 @@ def _fetch_source(source: DaskSource, client: Client) -> Source | None:
 
 
 class Fleet(NamedTuple):
-    """The number of workers and their smallest memory limit, which is inf if none has one."""
+    """The number of workers and their smallest memory limit, which is inf if no limit is set."""
 
     n_workers: int
     memory_bytes: float
@@ -123,7 +123,8 @@ class Fleet(NamedTuple):
 class Arrangement(NamedTuple):
     """The decision whether to join column parts into whole rows, and the reason for it.
 
-    `is_recut` is true if the rows must be rechunked, as there are too few chunks for all workers.
+    `is_recut` is true if the rows must be rechunked, because there are too few chunks to keep all
+    workers busy.
     """
 
     is_together: bool
@@ -137,7 +138,7 @@ def describe_grid(source: DaskSource) -> str:
 
 
 def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
-    """Decide whether to join column parts that belong to no party into whole rows.
+    """Decide whether to join vertically partitioned, non-federated data into whole rows.
 
     ``needs_rows`` names the method that requires whole rows, for use in messages. It is empty if
     whole rows are optional.

@@ -57,7 +57,10 @@ class PartyTasksPlugin(SchedulerPlugin):
 def pinned_site(
     names: Sequence[str], client: Client | None, patience_s: float = WORKER_WAIT_S
 ) -> PartyReader:
-    """Return an accessor for the named parties' data: their workers, or else this process."""
+    """Return a reader that accesses the data of each party in ``names`` on that party's workers.
+
+    If ``client`` is None, the data is read in this process instead.
+    """
     if client is None:
         return PartyReader(is_pinned=True)
     return PartyWorkers(client, names, patience_s)

@@ -39,7 +39,8 @@ from dask_dml._distributed.faults.policy import FaultPolicy
 _QUORUM = 0.75
 # A task that is late by fewer seconds than this is not worth a speculative copy.
 _STRAGGLER_S = 0.5
-# Delay before a block is retried in isolation. Deaths closer together may have a common cause.
+# Seconds without any worker death before a block is retried in isolation. Deaths that are closer
+# together than this may have a common cause other than the block.
 REST_S = 2.0
 # Deaths within this many seconds count as one, because Dask may have moved the task to a worker
 # that was already dead.
@@ -107,9 +108,10 @@ class _Shard:
 class RoundRecovery:
     """Decides which shards of a round are retried, when, and on which worker.
 
-    ``bandwidth`` is the rate, in bytes per second, at which a block is transferred to a second
-    worker, or inf if no transfer is needed. ``is_collective`` means that the shards depend on each
-    other. The attribute ``attempts`` holds all attempts so far.
+    - ``bandwidth``: the rate, in bytes per second, at which a block is transferred to a second
+      worker, or inf if no transfer is needed.
+    - ``is_collective``: whether the shards depend on each other.
+    - ``attempts``: an attribute that holds all attempts so far.
     """
 
     def __init__(
@@ -275,8 +277,8 @@ class RoundRecovery:
         split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
         if len(deaths) >= split_from and not (shard.is_isolated or self._is_collective):
             del self._open[number]
-            # The new shards inherit the attempt count, because Dask would retry an attempt numbered
-            # 0 by itself.
+            # The new shards inherit `n_attempts`. Otherwise their attempts would be numbered from
+            # 0, and Dask retries an attempt with that number by itself.
             for block in shard.blocks:
                 self._open[next(self._numbers)] = replace(
                     shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
@@ -297,8 +299,8 @@ class RoundRecovery:
     def _check_stop(self, shard: _Shard, deaths: Collection[str]) -> Stop | None:
         """Return a `Stop` if the shard is poison or out of retries, and None otherwise.
 
-        If another worker died at about the same time, the evidence against the shard is discarded,
-        and the shard is marked to run while no other suspicious block does.
+        A shard is not declared poison if another worker died within `REST_S` of its own. It is
+        marked `is_in_doubt` instead, so that its next attempt runs without other isolated shards.
         """
         blocks, n_blocks = shard.blocks, len(self._weights)
         workers = tuple(sorted(deaths, key=self._died_s.__getitem__))

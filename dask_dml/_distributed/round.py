@@ -67,8 +67,8 @@ class AttemptTasks:
 class ClusterRound(Generic[A]):
     """One round of a run: the evaluation of a query on every block. Always call `close`.
 
-    - ``serial``: counts all rounds of the run, including the data summary and repeated rounds. It
-      is part of the task keys.
+    - ``serial``: the index among all rounds of the run, including the data summary and repeated
+      rounds. It is part of the task keys.
     - ``number``: the round's number in the history, used in error messages. It is -1 for the data
       summary and for passes after the last round.
     - ``is_large``: whether the results are so large that they should be summed on the workers, so
@@ -151,8 +151,8 @@ class ClusterRound(Generic[A]):
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
-        # by key. This is skipped with vertical partitioning, where an attempt has several tasks and
-        # only the final ones may be cancelled.
+        # by key. With vertical partitioning this is skipped: an attempt then consists of several
+        # tasks, and its intermediate tasks must not be cancelled.
         if live and is_connected(client) and not self._executor.blocks.has_column_parts:
             cancel_keys(client, [(*self._key, *key) for key in live])
 
@@ -393,7 +393,8 @@ class ClusterRound(Generic[A]):
         }
         choices = [unavailable | stragglers, unavailable]
         if blocks.has_owned_rows:
-            choices.pop()  # otherwise a party's only worker would duplicate its own work
+            # Stragglers must be avoided too, or a party's only worker would duplicate its own work.
+            choices.pop()
         for avoided in dict.fromkeys(choices):
             if blocks.has_owned_rows:
                 attempt.worker = blocks.choose_worker(attempt.blocks[0], attempt.worker, avoided)

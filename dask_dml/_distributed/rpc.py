@@ -9,7 +9,7 @@ driver's machine are contacted directly over blocking sockets, because the overh
 would also dominate a short round.
 
 RPCs are best effort: any shard that an RPC fails to evaluate falls back to a task. If a worker does
-not reply in time, that applies to the shards of its whole subtree.
+not reply in time, the shards of all workers below it in the tree fall back to tasks too.
 """
 
 from __future__ import annotations
@@ -143,8 +143,9 @@ class RPCClient:
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
 
-        ``assignments`` lists the worker and the blocks of each shard, and ``keys`` locates each
-        block in its worker's memory. If ``is_direct`` is true, the RPC bypasses the scheduler.
+        - ``assignments``: the worker and the blocks of each shard.
+        - ``keys``: the location of each block in its worker's memory.
+        - ``is_direct``: whether to contact the workers directly instead of through the scheduler.
         """
         shards: dict[str, list[tuple[int, list[BlockKeys]]]] = {}
         for number, (worker, blocks) in enumerate(assignments):
@@ -251,13 +252,13 @@ class BlockKeys(NamedTuple):
     """The Dask keys and row range that locate a block in a worker's memory."""
 
     number: int
-    # Keys of the chunks of X, y and the sample weights, and of the block's step results. A part
-    # that does not exist has the key None.
+    # Dask keys of X, y, the sample weights and the block's `Step` results, in that order. A key is
+    # None if that value does not exist.
     parts: tuple[Hashable | None, ...]
     rows: RowRange  # rows of the chunks that form the block
 
     def open(self, data: Mapping[Any, Any], reads: Collection[str]) -> Block:
-        """Build the block from the worker's ``data``, with only the parts named in ``reads``."""
+        """Build the block from the worker's ``data``. Fields not named in ``reads`` are None."""
         named = zip(("X", "y", "sample_weight", "kept"), self.parts, strict=True)
         X, y, sample_weight, kept = (
             None if key is None or name not in reads else data[key] for name, key in named
@@ -285,7 +286,7 @@ class ResidentShards:
             return RPCResult([], [], [(self._worker.address, f"is {self._worker.status.name}")])
         query, shards = loads(request.query), loads(request.shards)
         pool, n_threads = task_pool(self._worker)
-        # For large results, one batch per thread yields fewer partial sums than one per shard.
+        # Each batch produces its own partial sums, so large results get only one batch per thread.
         n_batches = min(n_threads if query.is_bulky else len(shards), len(shards))
         batches = [shards[first::n_batches] for first in range(n_batches)]
         work = partial(self._evaluate_shards, request.n_blocks, query)

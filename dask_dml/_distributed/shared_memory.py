@@ -23,8 +23,8 @@ from dask_dml._asynchronous.transport.message import Message, decode, encode_in_
 
 logger = logging.getLogger(__name__)
 
-# Results below the minimum are faster to send over a socket. The maximum is the size of a mailbox,
-# whose untouched pages use no memory.
+# Results smaller than `_MIN_BYTES` are faster to send over a socket. `_MAX_BYTES` is the size of a
+# mailbox, whose untouched pages use no memory.
 _MIN_BYTES, _MAX_BYTES = 2**17, 2**26
 _NOTICE = Message("delivered")
 
@@ -53,7 +53,10 @@ class Mailbox:
         return self._address
 
     def take(self, received: Message) -> Message:
-        """Return the result: ``received`` itself, or the mailbox's content if it points there."""
+        """Return a worker's result, given the reply that was ``received`` over the socket.
+
+        The reply is either the result itself, or a notice that the result is in the mailbox.
+        """
         if received.kind != _NOTICE.kind:
             self._is_free = True
             return received
@@ -84,7 +87,10 @@ class MailboxWriter(threading.local):
     _memory: mmap.mmap | None = None
 
     def deliver(self, address: str, result: Message) -> Message:
-        """Write a large result to the mailbox if possible, and return the reply for the socket."""
+        """Write a large result to the mailbox at ``address``, and return a notice that says so.
+
+        Returns ``result`` itself if it is too small or too large, or the mailbox is inaccessible.
+        """
         pieces = encode_in_pieces(result) if address else []
         if not _MIN_BYTES <= sum(map(len, pieces)) <= _MAX_BYTES:
             return result

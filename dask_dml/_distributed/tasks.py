@@ -1,6 +1,6 @@
 """Submits tasks to the workers that a fit may use.
 
-Tasks are packed, because the scheduler may not have this package; see `dask_dml._data.packing`.
+Tasks are serialised with `dask_dml._data.packing`, because the scheduler may not have this package.
 
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
 are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
@@ -99,7 +99,7 @@ class TaskSubmitter:
     def add_up(
         self, add: Callable[[Sequence[Any]], Any], results: Sequence[tuple[Future[Any], str]]
     ) -> Future[Any]:
-        """Sum results on the cluster with a tree reduction, given as (future, worker) pairs."""
+        """Sum ``results``, which are (future, worker) pairs, by a tree reduction on workers."""
         while True:
             sums = []
             for start in range(0, len(results), _SUMMANDS):

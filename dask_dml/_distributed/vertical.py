@@ -43,7 +43,7 @@ S = TypeVar("S", bound=Summable)
 
 # A block number and a column part number.
 ColumnBlock = tuple[int, int]
-# Reserved part number under which the sums over the targets are stored.
+# Sums over the targets, such as the loss, are stored under this reserved column part number.
 _TARGET = -1
 
 
@@ -54,13 +54,13 @@ class VerticalBlockManager(BlockManager):
 
     def __init__(self, executor: ClusterExecutor) -> None:
         super().__init__(executor)
-        # The result of `reduce_parts`: each column part's value, the worker that it was assigned
-        # to, and the name under which the values were computed.
+        # `reduce_parts` stores its result for each column part in `_values`, and the worker that
+        # holds the result in `_value_workers`. `_name` is the name passed to `reduce_parts`.
         self._values: dict[int, Future[Any]] = {}
         self._value_workers: dict[int, str] = {}
         self._name = ""
-        # Sums that remain on the workers: all submitted ones by task key, and the accepted ones by
-        # column part.
+        # Sums that stay on the workers for `reduce_parts`. `_submitted` has those of every attempt,
+        # by task key. `_sums` has only the sums whose attempt was accepted, by column part.
         self._submitted: dict[Hashable, Future[PhaseResult]] = {}
         self._sums: dict[int, list[Future[PhaseResult]]] = {}
 
@@ -226,10 +226,14 @@ def evaluate_targets(
     n_parts: int,
     n_blocks: int,
 ) -> PhaseResult:
-    """Sum the partial scores of each row and evaluate the loss.
+    """Add up each row's scores from all column parts, and evaluate the loss with ``phase``.
 
-    ``targets`` holds the arguments of `cut_block` for each block. ``scored`` is empty if the phase
-    needs no scores. ``n_parts`` and ``n_blocks`` are the totals for the whole dataset.
+    - ``blocks``: the numbers of the blocks to evaluate.
+    - ``targets``: for each block, the arguments from which `cut_block` builds it without X.
+    - ``scored``: the results of the `score_columns` tasks, or empty if ``phase`` needs no scores.
+    - ``n_parts``, ``n_blocks``: the numbers of column parts and of blocks in the whole dataset.
+
+    Returns the sums over the rows, and the per-row values that `sum_columns` needs.
     """
     watch, address = Stopwatch(), get_worker().address
     total: TreeSum[Summable] = TreeSum(n_blocks)
@@ -252,7 +256,8 @@ def evaluate_targets(
 def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> PhaseResult:
     """Compute sums over the rows of column blocks, using each part's `Phases.sums_phase`.
 
-    If ``with_target`` is true, the sums over the targets are included in the result.
+    ``result`` comes from `evaluate_targets`. If ``with_target`` is true, its sums (such as the
+    loss) are passed on too. Only one task per shard does that, so that they count once.
     """
     watch, address = Stopwatch(), get_worker().address
     totals: dict[int, TreeSum[Summable]] = {}

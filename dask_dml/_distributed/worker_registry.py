@@ -51,9 +51,10 @@ _ANSWER_S = 3.0
 class WorkerRegistry:
     """The workers of a cluster that a job may use.
 
-    The constructor waits up to ``patience_s`` seconds for the first worker to start. If the cluster
-    has no workers yet, it also waits for a worker of each party in ``parties``. ``data_bytes`` is
-    only used for advice about worker memory in messages.
+    - ``patience_s``: how many seconds the constructor waits for the first worker to start.
+    - ``parties``: the parties that need a worker. If the cluster has no workers yet, the
+      constructor waits for a worker of each.
+    - ``data_bytes``: the size of the data, only used in messages that advise on worker memory.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
     this version of the package. Raises `NoWorkersError` if no worker starts in time, if the
@@ -230,7 +231,7 @@ class WorkerRegistry:
         new = [worker for worker in workers if worker not in self.newcomers]
         for worker in new:
             self.newcomers[worker] = in_loop(self._client, self._fetch_version(worker))
-        # Imports can take minutes on a new worker, so a running fit only waits on the first check.
+        # Imports can take minutes on a new worker, so we only wait if a check has just started.
         checks = [self.newcomers[worker] for worker in workers]
         futures.wait(checks, timeout=_ANSWER_S if new else 0.0)
         incompatible = {}
@@ -284,7 +285,10 @@ def _keep_workers_class() -> type[SchedulerPlugin]:
     """Define the plugin locally, so that it is pickled by value for schedulers without dask_dml."""
 
     class KeepWorkers(SchedulerPlugin):
-        """Stops adaptive clusters from closing workers until the task of the same name ends."""
+        """Stops adaptive clusters from closing workers, until the keepalive task is released.
+
+        The plugin is registered under the name of that task.
+        """
 
         idempotent = True
 

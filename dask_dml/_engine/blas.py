@@ -15,10 +15,12 @@ from threadpoolctl import ThreadpoolController
 class BlasThreads:
     """Temporarily limits BLAS to one thread, because results depend on the thread count.
 
-    Most libraries have a single process-wide setting, which several threads of a worker may want
-    to change at once, so the limit is reference-counted: the first thread to enter sets it, and the
-    last to leave restores it. OpenBLAS built with OpenMP has a per-thread setting instead, which
-    each thread sets and restores itself. ``libraries`` are threadpoolctl library controllers.
+    Most BLAS libraries have one process-wide setting, which several threads of a worker may need at
+    once. The limit is therefore reference-counted: the first thread to enter sets it, and the last
+    to leave restores the old value. OpenBLAS built with OpenMP has a per-thread setting instead,
+    which each thread sets and restores itself.
+
+    ``libraries`` are threadpoolctl library controllers.
     """
 
     def __init__(self, libraries: Sequence[Any]) -> None:

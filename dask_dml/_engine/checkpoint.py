@@ -5,9 +5,10 @@ twelve rounds. Only the last two are kept. A checkpoint contains the solver stat
 far, and a description of the fit: version, estimator, parameters and hashes of the data. Nothing
 is pickled.
 
-A resumed fit recomputes the data summary, compares the two descriptions, and reruns a query whose
-result is recorded in the state. It continues only if the result is bit-for-bit identical. That
-check catches reordered rows, and a different target that happens to have the same sums.
+A resumed fit recomputes the data summary and compares its own description with the saved one. It
+then reruns a query whose result is recorded in the solver state, and continues only if the result
+is bit-for-bit identical. The rerun catches reordered rows, and a different target that happens to
+have the same sums.
 """
 
 from __future__ import annotations
@@ -73,10 +74,10 @@ class Checkpoint:
     every_rounds : int, optional
         Number of rounds between checkpoints.
     every_s : float, optional
-        Seconds between checkpoints. If both intervals are given, whichever elapses first triggers
-        a checkpoint. If neither is, one is written after the first round, and then as often as
-        possible while using at most 5 % of the time. The last completed round is always written,
-        even if an error or Ctrl-C ends the fit.
+        Seconds between checkpoints. If `every_rounds` is also given, whichever elapses first
+        triggers a checkpoint. With neither, a checkpoint is written after the first round, and then
+        as often as possible while using at most 5 % of the time. The last completed round is always
+        written, even if an error or Ctrl-C ends the fit.
     storage_options : dict, optional
         Filesystem options for a URL, such as credentials; see `dask_dml.write_dataset`.
 
@@ -145,9 +146,11 @@ class CheckpointManager:
     """Writes the checkpoints of a fit, and loads the newest one when an interrupted fit resumes.
 
     Used as a context manager, it writes a final checkpoint if the fit fails, and adds the
-    checkpoint's location to the error message. ``log`` is the fit's `History`: its rows are saved
-    with each checkpoint and restored on resume. ``identity`` comes from `describe_fit`. The
-    training loop updates ``progress`` after each completed round.
+    checkpoint's location to the error message. The training loop updates ``progress`` after each
+    completed round.
+
+    - ``identity``: the description of the fit, from `describe_fit`.
+    - ``log``: the fit's `History`, whose rows are saved in each checkpoint and restored on resume.
 
     Raises `IncompatibleError` if the checkpoint was written for a different estimator, parameters,
     blocks or features, `StoreVersionError` if another version of the package wrote it, and
@@ -170,7 +173,7 @@ class CheckpointManager:
         self._place = resolve_location(checkpoint.store, checkpoint.storage_options)
         # The contents of the checkpoint to resume from. They are released once the fit has resumed.
         self._loaded = self._read_newest()
-        # The names of the latest complete checkpoints, and the number of rounds in the newest.
+        # `_complete` names the latest complete checkpoints; the newest covers `_written` rounds.
         self._complete, self._written = list[str](), 0
         if self._loaded is not None:
             self._complete, self._written = [self._loaded["name"]], self._loaded["n_rounds"]

@@ -24,8 +24,8 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 TARGET = "target"  # key of the encoded target in `Block.kept`
-# `_count_labels` looks for the classes in this many leading rows, and uses its fast path if it
-# finds at most `_MAX_CANDIDATES` of them.
+# `_count_labels` collects the distinct labels of this many leading rows. If there are at most
+# `_MAX_CANDIDATES`, it counts them by comparing y with each one, which is faster than sorting y.
 _FIRST_ROWS = 1024
 _MAX_CANDIDATES = 32
 # Labels are compared in batches of this many rows. Larger temporary arrays would need fresh memory
@@ -161,7 +161,8 @@ class DataSummary:
     """
 
     n_rows: int
-    feature_moments: Moments  # the total sample weight, and means and scatters of shape (p,)
+    # The total sample weight, and each feature's mean and sum of squared deviations, shape (p,).
+    feature_moments: Moments
     # Minimum and maximum of each feature, shape (p,); inf and -inf if there are no samples.
     lower: Array
     upper: Array
@@ -176,8 +177,10 @@ class DataSummary:
     class_runs: tuple[BlockClasses, ...] = ()
     targets: tuple[Moments, ...] = ()  # the moments of each column of y; empty if y is 1-D
     target: int = 0  # the column of y that the other attributes describe
-    scatter_within_blocks: float = 0.0  # the sum of the target's scatters in the single blocks
-    longest_row: int = 0  # maximum stored entries (numbers and codes) per row; 0 for dense data
+    # The target's squared deviations from its own block's mean, weighted and summed over all rows.
+    scatter_within_blocks: float = 0.0
+    # The most entries stored in any row of sparse or categorical data; 0 for dense data.
+    longest_row: int = 0
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
 
     def __add__(self, other: Self) -> Self:

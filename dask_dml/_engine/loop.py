@@ -225,7 +225,7 @@ def run(
 
 
 def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> int:
-    """Run the solver's new steps on all blocks, and return the total number of steps so far."""
+    """Run the solver's steps after the first `n_done` on all blocks; return the new `n_done`."""
     steps = solver.steps(state)
     for number in range(n_done, len(steps)):
         if number == 0 or steps[number] is not steps[number - 1]:

@@ -148,8 +148,8 @@ class Query(Payload, Generic[A]):
     - ``is_bulky``: whether the results are large. The executor then uses fewer shards and does not
       route the results through the scheduler.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
-    - ``keeps_parts``: if the features are split across workers, whether each worker keeps the sum
-      for its own columns, so that it can reduce that sum locally later.
+    - ``keeps_parts``: whether each worker keeps the total for its own columns, to process it
+      locally later. This only applies if the features are split across workers.
 
     Examples
     --------
@@ -206,10 +206,10 @@ class Query(Payload, Generic[A]):
 
     @property
     def delta(self) -> Self:
-        """A smaller version of the query that omits what blocks cached from earlier queries.
+        """A smaller version of the query, without the data that blocks cached in earlier rounds.
 
-        A block that missed those queries raises an error, and the executor retries it with the full
-        query.
+        If a block lacks that cached data, it raises an error, and the executor retries the block
+        with the full query.
         """
         return self
 
@@ -317,9 +317,10 @@ def check_aggregate(query: Query[Any], source: Source) -> None:
 
 
 class PrecomputedSums(Executor):
-    """Skips the first round's pass over the data if the data summary already computed its result.
+    """An executor that answers round 0 from the data summary, which saves a pass over the data.
 
-    ``known`` is returned only if the query of round 0 is an instance of ``kind``.
+    If the query of round 0 is an instance of ``kind``, its total is ``known``. All other queries go
+    to ``inner``.
     """
 
     def __init__(self, inner: Executor, kind: type, known: Any, summary: RoundResult[Any]) -> None:
@@ -351,7 +352,7 @@ class ChainQuery(Query[Any]):
 
 
 def open_block(number: int, block: Block | RawBlock, steps: Iterable[Step]) -> Block:
-    """Return an in-memory block unchanged, or rerun all steps on a block that was just loaded."""
+    """Return a `Block` unchanged, or convert a freshly loaded `RawBlock` by running ``steps``."""
     return block if isinstance(block, Block) else Block(number, *block).after(steps)
 
 
@@ -502,10 +503,10 @@ class TargetResult(NamedTuple):
 
 
 class Phase(Payload):
-    """Base class for the callables that are sent to the workers with the target or a column block.
+    """Base class for the callables that `Phases` returns, which are sent to the workers.
 
-    If ``own_field`` is set, it names the field that is filled in with the value that the worker
-    computed earlier for its own columns.
+    ``own_field`` optionally names a field of the subclass. Before the call, the worker sets that
+    field to a value that it computed earlier for its own columns, such as a Cholesky factor.
     """
 
     __slots__ = ()
@@ -516,7 +517,8 @@ class Phase(Payload):
 class Phases(Protocol[S_co]):
     """A three-phase computation on data whose features are split across column blocks.
 
-    1. If ``has_scores`` is True, each column block computes its contribution to the scores.
+    1. If ``has_scores`` is True, each column block computes its contribution to the scores (the raw
+       predictions).
     2. The worker with the target sums the contributions and derives one value per row, such as a
        residual.
     3. Each column block computes its sums from these row values.
@@ -539,7 +541,7 @@ class Phases(Protocol[S_co]):
         """Return a callable that maps (block index, column block, row values) to sums."""
 
     def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> S_co:
-        """Combine the sums of the second and third phase."""
+        """Combine the results of `target_phase` and of each column block's `sums_phase`."""
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:

@@ -13,8 +13,8 @@ def choose_resident(
 ) -> set[int]:
     """Choose which blocks stay in memory when not all of them fit.
 
-    Resident blocks are spread evenly among each worker's blocks, so that the worker can evaluate a
-    resident block while it reads the next streamed one.
+    Blocks that stay in memory ("resident") are spread evenly among those that are re-read in every
+    round ("streamed"). A worker can then evaluate a resident block while it reads the next one.
 
     - ``placed``: the worker of each block.
     - ``memory_bytes``: each worker's memory budget for blocks. Unlisted workers have none.

@@ -178,7 +178,7 @@ class Solver(Generic[S]):
 
 
 def _record_types(value: Any) -> dict[str, type]:
-    """Return the types of all records that a value contains, including its own, by name."""
+    """Map class names to types for `value` and all records in it; see `get_fields`."""
     if (record := get_fields(value)) is not None:
         return _record_types(record) | {type(value).__name__: type(value)}
     if not isinstance(value, dict | list | tuple):

@@ -7,10 +7,10 @@ To add a loss:
    whose defaults do not apply, such as `link` and `best_constant`.
 2. To offer it in gradient boosting, add its name to `RegressionLossName` and
    `make_regression_loss`, in the same file. A linear estimator passes the loss to `Problem` in its
-   `_formulate` method. Solvers and trees need no change, because they only read those attributes.
-3. Optionally, replace `evaluate` by a compiled function in `kernels.py`, which is faster and rounds
-   identically on every CPU. It lives in a separate module so that numba is imported lazily.
+   `_formulate` method. Solvers and trees need no change, because they only use the `Loss` API.
+3. Optionally, replace `evaluate` by a compiled function, which is faster and rounds identically on
+   every CPU. Compiled functions live in `kernels.py`, so that numba is imported lazily.
 
-The SGD estimators are the exception. They evaluate one sample at a time, inside the loop in
-`linear_model/_kernels/steps.py`.
+The SGD estimators do not use these classes. Their losses are evaluated one sample at a time, inside
+the loop in `linear_model/_kernels/steps.py`.
 """

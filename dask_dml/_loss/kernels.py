@@ -1,9 +1,9 @@
 """Compiled losses, which evaluate the loss, gradient and hessian of many samples at once.
 
 To compile a loss, write a function like the ones below and register it in `_COMPILED`. The function
-takes raw predictions of shape (K, n) and the fields of the loss as `parameters`, and writes the
-terms that `Loss.evaluate` would return into arrays with the same layout. A loss with a width
-overwrites the raw predictions with its width column.
+takes raw predictions of shape (K, n), the targets, and the fields of the loss as `parameters`. It
+writes its results into `TermArrays`. If `Loss.has_width` is True, it also overwrites the raw
+predictions with `LossTerms.width_column`.
 
 Use only basic arithmetic, which rounds identically on every CPU, and the functions in
 `_matrix.kernels.elementary`. Math libraries give different results on different CPUs.
@@ -149,8 +149,8 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
         sign = 1.0 - 2.0 * target[i]
         neg_margin = sign * raw_prediction[0, i]
         tail = losses[i]
-        # Division is slow, so one reciprocal provides both 1 / (1 + t) and 1 / (2 + t). The second
-        # is needed for log(1 + t) = 2 artanh(t / (2 + t)).
+        # Division is slow, so one reciprocal provides both 1 / (1 + tail) and 1 / (2 + tail). The
+        # second is needed for log(1 + tail) = 2 artanh(tail / (2 + tail)).
         one, two = 1.0 + tail, 2.0 + tail
         inverse = 1.0 / (one * two)
         near = two * inverse
@@ -176,9 +176,9 @@ def _multinomial(
             is_higher = value > top[i]
             top[i] = value if is_higher else top[i]
             top_class[i] = float(k) if is_higher else top_class[i]
-    # After subtracting the maximum, the largest exponential is 1. The sum for the loss omits this
-    # term, and the sum for the gradient omits the true class. This preserves precision for samples
-    # that are classified correctly with high confidence.
+    # Two measures avoid cancellation for samples that are classified correctly with high
+    # confidence. `rest` omits the largest exponential, which is 1, so the loss can use log1p. The
+    # true class's gradient is minus the sum of the other probabilities, rather than p - 1.
     rest = np.zeros(n_rows)
     for k in range(n_outputs):
         for i in range(n_rows):

@@ -94,9 +94,10 @@ class Loss:
 
     @property
     def quantile(self) -> float | None:
-        """The quantile of the target that minimises a loss without curvature, or else None.
+        """The quantile of the target that minimises a pinball loss; None for other losses.
 
-        Trees use this quantile of the residuals as a leaf's value, in place of a Newton step.
+        A pinball loss has no curvature for a Newton step, so trees set each leaf's value to this
+        quantile of the leaf's residuals.
         """
         return None
 
@@ -244,7 +245,7 @@ class DevianceLoss(Loss):
             ratio = target / mean
             return ratio - 1.0 - np.log(ratio)
         if p < 0.0:
-            # `best` is a constant that makes the minimum loss 0. It vanishes for negative targets.
+            # Adding `best` makes the minimum loss 0. For negative targets, `best` itself is 0.
             best = (target * (target > 0.0)) ** (2.0 - p) / ((1.0 - p) * (2.0 - p))
             return best - target * mean ** (1.0 - p) / (1.0 - p) + mean ** (2.0 - p) / (2.0 - p)
         best = target ** (2.0 - p) / ((p - 1.0) * (2.0 - p))
@@ -351,8 +352,9 @@ class SquaredEpsilonInsensitiveLoss(Loss):
 class HuberLoss(Loss):
     """The loss ``width * h((z - y) / width)``, quadratic near the target and linear further away.
 
-    ``h(u)`` is ``u^2 / 2`` between `lower` and `upper`, and continues linearly with these slopes
-    outside that interval. The loss is jointly convex in the raw prediction z and the width.
+    ``h(u)`` is ``u^2 / 2`` for ``lower <= u <= upper``. It continues linearly, with slope `lower`
+    to the left and `upper` to the right. The loss is jointly convex in the raw prediction z and the
+    width.
 
     The standard Huber loss has ``lower = -upper``. With ``lower = -q`` and ``upper = 1 - q``, this
     is a smoothed pinball loss for quantile q, which underestimates the pinball loss by at most
@@ -392,7 +394,7 @@ class PinballLoss(Loss):
 
 
 def make_log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
-    """Return the log loss, which has one output per class only if there are more than two."""
+    """Return the log loss: one output for two classes, and otherwise one output per class."""
     return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
 
 

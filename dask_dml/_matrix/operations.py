@@ -1,4 +1,4 @@
-"""Conversion, selection, scoring and sums for dense, sparse and categorical blocks."""
+"""Conversion, selection, products and sums for dense, sparse and categorical blocks."""
 
 from __future__ import annotations
 
@@ -203,16 +203,15 @@ def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
 class ImplicitRows(Protocol):
     """A sparse or categorical matrix with compiled kernels that sum over its stored values.
 
-    The block is never densified, so the cost is proportional to the number of stored values. A
-    row's score is summed in column order, with the intercept last. All other sums are taken in row
-    order.
+    The block is never densified, so the cost is proportional to the number of stored values. Every
+    sum has a fixed order.
 
-    Centring is also implicit. For centred columns ``x - c``, the scores are ``x w - c w``, the
-    gradients are ``sum r x - c sum r``, and the Gram matrix is corrected by outer products with c.
-    This loses precision only if a column's mean is large relative to its standard deviation. In a
-    column of m rows with at least one zero, the mean is at most ``sqrt(m)`` times the standard
-    deviation. Columns without zeros have no such bound, so each of their values is centred
-    explicitly.
+    Centring is also implicit. With a centre c, coefficients w and residuals r, the scores are
+    ``x w - c w``, the gradients are ``sum r x - c sum r``, and the Gram matrix is corrected by
+    outer products with c. This loses precision only if a column's mean is large relative to its
+    standard deviation. In a column of m rows with at least one zero, the mean is at most
+    ``sqrt(m)`` times the standard deviation. Columns without zeros have no such bound, so each of
+    their values is centred explicitly.
 
     The methods accumulate into arrays that the caller provides. `shift` is subtracted from the
     stored values; it has shape (p,), or (0,) for no shift.
@@ -228,7 +227,7 @@ class ImplicitRows(Protocol):
         """Return a mask of the columns that have a stored value in every row."""
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
-        """Write ``X @ coef + constant`` to `scores`; the shapes are (p, K), (K,) and (n, K)."""
+        """Write ``X @ coef + constant`` to `scores` (n, K); `coef` is (p, K), `constant` (K,)."""
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
         """Add ``X.T @ residuals`` to `gradient`.
@@ -246,8 +245,9 @@ class ImplicitRows(Protocol):
     def finish_gram(self, sums: Array, shift: Array, center: Array) -> Array:
         """Return the Gram matrix of the centred columns and a column of ones, (p + 1, p + 1).
 
-        `sums` was accumulated with `shift` already subtracted from the values, and is overwritten.
-        `center` is the remainder that still has to be subtracted.
+        The columns are centred by ``shift + center`` in total. `add_gram` has already subtracted
+        `shift` while accumulating `sums`, and this method subtracts `center`. It may overwrite
+        `sums`.
         """
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
@@ -286,10 +286,11 @@ def subblock_rows(n_outputs: int) -> int:
 
 
 def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
-    """Split a centre into a part that is subtracted explicitly and a part that stays implicit.
+    """Split ``center`` into two vectors that add up to it, and return ``(shift, implicit)``.
 
-    The first part is the shift of the stored values in columns without zeros. The second part
-    covers the other columns, and is used to correct the sums afterwards.
+    - ``shift`` covers the columns that store a value in every row, and is subtracted from those
+      values. It is empty if there is nothing to subtract.
+    - ``implicit`` covers the other columns, and is used to correct the sums afterwards.
     """
     if not np.any(center):
         return np.empty(0), np.zeros_like(center)
@@ -360,7 +361,7 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
 
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:
-    """Compute ``rows @ matrix``, with our kernel for narrow matrices and BLAS for wide ones."""
+    """Compute ``rows @ matrix``, with BLAS if ``rows`` has many columns, else with our kernel."""
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS, product
 
     # The limit allows one extra column for the intercept.

@@ -1,4 +1,4 @@
-"""Random sampling of rows. A sample depends only on its seed, not on the cluster or on failures."""
+"""Random sampling of rows. The rows drawn depend on the seed, not on the cluster or on failures."""
 
 from __future__ import annotations
 

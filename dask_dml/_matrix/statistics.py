@@ -38,8 +38,8 @@ Counts = NDArray[np.int64]
 # A tile has at least `_TILE_ROWS` rows, however wide the block is.
 _TILE_VALUES = 2**16
 _TILE_ROWS = 16
-# A scatter below this fraction of the sum of squares that it was derived from has lost three digits
-# to cancellation, so it is computed again from centred values.
+# If the scatter (the sum of squared deviations from the mean) is below this fraction of the raw sum
+# of squares, cancellation has cost three digits. It is then computed again from centred values.
 _CANCELLATION = 1e-3
 # A scatter below this fraction of the sum of squares is only rounding error.
 _ROUNDING = 1e-12
@@ -67,7 +67,7 @@ class Moments:
         mine, theirs = _divide(self.weight, weight), _divide(other.weight, weight)
         with np.errstate(over="ignore", invalid="ignore"):
             delta = other.mean - self.mean
-            # Starting from the heavier part keeps its digits when the other mean is much larger.
+            # Start from the mean with more weight, so a huge other mean cannot erase its digits.
             mean = np.where(mine >= theirs, self.mean + theirs * delta, other.mean - mine * delta)
             scatter = self.scatter + other.scatter + self._square(delta, self.weight * theirs)
         return replace(self, weight=weight, mean=mean[()], scatter=scatter)
@@ -180,7 +180,7 @@ class ColumnStatistics(Moments):
 
 
 def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
-    """Compute the weighted moments and the extremes of a block's columns, which share one weight.
+    """Compute each column's weighted moments and extremes. ``weight`` has one entry per row.
 
     A column's scatter is not finite if it contains NaN or infinity, or if its squares overflow.
     """
@@ -268,7 +268,7 @@ def value_statistics(values: Array) -> ColumnStatistics:
         mean = values.sum(axis=-1, where=mask) / divisor
         if np.isinf(mean).any():  # The sum overflowed, so divide before summing.
             mean = (values / divisor[..., None]).sum(axis=-1, where=mask)
-        # Without this, rounding would give a constant column a variance.
+        # A constant column gets its exact value as the mean, so that its variance is exactly 0.
         mean = np.where(minimum == maximum, minimum, mean)
         scatter = np.square(values - mean[..., None]).sum(axis=-1, where=mask)
     infinite = values.shape[-1] - n_finite - missing

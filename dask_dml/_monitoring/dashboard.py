@@ -53,12 +53,12 @@ class Board:
         # worker has processed each of its blocks.
         self._fits: dict[str, dict[str, Any]] = {}
         self._events: deque[Mapping[str, Any]] = deque(maxlen=_MAX_EVENTS)
-        # These count the rounds and the events of all fits by kind, since the plugin started.
+        # Numbers of rounds and of fault events by kind, over all fits since the plugin started.
         self.n_rounds: Counter[str] = Counter()
         self.n_events: Counter[str] = Counter()
 
     def record(self, client: str, fit: dict[str, Any]) -> None:
-        """Store a client's update, which is a full snapshot except that it has only new rounds."""
+        """Store a client's update of a fit. Rounds are appended, and other fields are replaced."""
         self.n_rounds.update(fit["rounds"]["kind"])
         if (known := self._fits.get(fit["id"])) is not None:
             for name, values in fit["rounds"].items():
@@ -154,8 +154,9 @@ def fill_page(
 ) -> str:
     """Return the HTML of the page, with ``pages`` in its navigation bar.
 
-    Without ``data``, the page polls the scheduler for its contents. A model report passes its own
-    ``title``, and ``more``, which is extra HTML that renders the report.
+    - ``data``: the contents to embed. If None, the page polls the scheduler for its contents.
+    - ``title``: replaces the page's title, unless it is empty.
+    - ``more``: extra HTML for the end of the body, which a model report uses to render itself.
     """
     page = files("dask_dml._monitoring").joinpath("dashboard.html").read_text(encoding="utf-8")
     for name, value, empty in (("pages", list(pages), "[]"), ("data", data, "null")):

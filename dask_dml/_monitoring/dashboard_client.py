@@ -17,7 +17,7 @@ from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)
 
-# The minimum interval between updates, and the interval per worker on large clusters, in seconds.
+# Updates are sent every `max(_PAUSE_S, _WORKER_S * n_workers)` seconds.
 _PAUSE_S, _WORKER_S = 0.2, 1e-3
 # These clients have already registered the dashboard plugin on their scheduler.
 _with_page: WeakSet[Client] = WeakSet()
@@ -37,7 +37,7 @@ def shown_on_dashboard(client: Client | None, history: History) -> Iterator[None
 
 
 def pause_after_s(n_workers: int) -> float:
-    """Return the seconds until the next update. Updates grow with the number of workers."""
+    """Return the seconds until the next update. More workers mean larger, rarer updates."""
     return max(_PAUSE_S, _WORKER_S * n_workers)
 
 

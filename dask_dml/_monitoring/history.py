@@ -42,7 +42,8 @@ HISTORY_COLUMNS = {
     "n_iter": np.int64,
     "what": np.object_,
 }
-# `DONE` is the stopping reason of a call without rounds. `_ROUNDS` names the training stage.
+# `DONE` is the stopping reason of a call that runs no rounds. `_ROUNDS` is the name of the stage in
+# which the training rounds run.
 DONE, _ROUNDS = "done", "fitting"
 FAULT_COLUMNS = (
     "when", "round", "kind", "worker", "evidence", "action", "cost_s", "recomputed_blocks",
@@ -67,17 +68,20 @@ _LATE = ("worker-suspected", "work-duplicated")
 class WorkerTimes:
     """Accumulates how long each worker spent computing, waiting and communicating.
 
-    A round ends when its busiest worker finishes. The busiest worker's time and the wall time are
-    therefore summed once for all workers, and only the compute time is tracked per worker.
+    In each round, a worker's time is split as follows:
+
+    - computing: its own compute time;
+    - waiting: the busiest worker's compute time minus its own;
+    - communicating: the round's wall time minus the busiest worker's compute time.
     """
 
     def __init__(self) -> None:
-        # `_rows` maps each worker to its row of `_times_s`. A row holds the worker's compute time,
-        # followed by the two values of `_sums_s` at the time when the worker joined.
+        # `_rows` maps each worker to its row of `_times_s`. Column 0 is the worker's total compute
+        # time. Columns 1 and 2 are a copy of `_sums_s` from just before the worker's first round.
         self._rows: dict[str, int] = {}
         self._times_s = np.empty((0, 3))
-        self._sums_s = np.zeros(2)  # total time of the busiest workers, and total wall time
-        # The last round's workers and their rows are cached, since they rarely change.
+        self._sums_s = np.zeros(2)  # sums over all rounds: longest compute time, and wall time
+        # The last round's workers and their indices in `_times_s`, cached since they rarely change.
         self._last: list[str] = []
         self._last_rows: list[int] = []
         self._placement: Mapping[int, str] = {}
@@ -148,10 +152,10 @@ class History:
     run: RunSpec | None = None  # None until the size of the data is known
     workers: WorkerTimes = field(default_factory=WorkerTimes)
     rows: list[dict[str, object]] = field(default_factory=list)  # one per round
-    # This list has one entry per fault event.
+    # One entry per fault event.
     faults: list[dict[str, object]] = field(default_factory=list)
-    # The solver, why it was chosen, and where the fit ran. If the features were split across
-    # column blocks, `layout` explains whether they were merged, and why.
+    # The solver, why it was chosen, and where the fit ran. For vertically partitioned data,
+    # `layout` says whether the column parts were joined into whole rows, and why.
     solver: str = ""
     why: str = ""
     where: str = ""
@@ -369,7 +373,8 @@ def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
         evidence = f"those of {_list_workers(events)} disagree with the others: "
         yield "wrong gradients", evidence + events["evidence"].iloc[0], math.inf
     if not (events := faults[kinds == TOO_FAR]).empty:
-        # If the gap is certified, the result is still correct and the fit has only lost time.
+        # If the last round has a bound on the optimality gap, the result can be trusted and the fit
+        # has only lost time.
         is_certified = history["gap"].notna().iloc[-1]
         lost_s = events["cost_s"].sum() if is_certified else math.inf
         yield "steps that are too long", events["evidence"].iloc[-1], lost_s

@@ -125,9 +125,9 @@ def default_progress() -> list[ProgressBar]:
 class _ProgressEstimator:
     """Estimates the fraction of a fit that is done.
 
-    Progress is how far the distance to the optimum has fallen towards the tolerance, on a log
-    scale. The distance is approximated by the last relative change in the objective, or by the gap
-    bound if that is smaller. If there is no tolerance, iterations are counted instead.
+    Progress is measured on a log scale, from the initial distance to the optimum down to the
+    tolerance. The distance is approximated by the last relative change in the objective, or by the
+    optimality gap if that is smaller. If there is no tolerance, iterations are counted instead.
     """
 
     def __init__(self, run: RunSpec) -> None:
@@ -154,7 +154,7 @@ class _ProgressEstimator:
 class _BarHandler(logging.Handler):
     """Keeps a bar's clock ticking, and prints the fit's warnings next to the bar.
 
-    Warnings printed this way do not look like errors.
+    Otherwise the warnings would go to stderr, which a notebook displays as an error.
     """
 
     def __init__(self, bar: tqdm[Any]) -> None:

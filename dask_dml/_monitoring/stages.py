@@ -56,8 +56,8 @@ class TrackedCall:
         self.emit(StageStarted(self.history.estimator, stage))
 
 
-# This holds a weak reference, because Dask's asyncio tasks keep the context they were started in.
-# A strong one would keep the callbacks alive, along with any data that they refer to.
+# The call that is being tracked. The reference is weak because Dask's asyncio tasks keep the
+# context they were started in, which would keep the callbacks and their data alive.
 _call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 

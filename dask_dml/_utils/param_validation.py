@@ -45,8 +45,9 @@ _NO_EFFECT = "no effect"
 # scikit-learn's sentinel defaults, which are accepted but not listed in error messages.
 _SENTINEL_DEFAULTS = ("deprecated", "warn")
 
-# Arguments that exist in dask-ml but not here. None means that any value is accepted and ignored.
-# Otherwise the pair holds the values that are harmless here, and advice for all other values.
+# Arguments that exist in dask-ml but not here. Each name maps to one of:
+# - None: any value is accepted and ignored.
+# - (values, advice): the listed values are ignored, and any other raises an error with the advice.
 _DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
     "C": ([math.inf], "use alpha, such as Ridge(alpha=1 / (2 * C))"),
     "aggressiveness": ([3], "use factor"),
@@ -83,8 +84,8 @@ _DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
 def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
     """Make a function ignore harmless dask-ml arguments, and suggest replacements for others."""
     signatures = (inspect.signature(function, follow_wrapped=follow) for follow in (True, False))
-    # We use a sorted list because a set pickles in varying order, which would prevent Dask from
-    # hashing a subclass that is defined in a script.
+    # `legacy_names` is pickled along with the wrapper, so it is a sorted list. A set pickles in
+    # varying order, so Dask could not hash an estimator subclass that is defined in a script.
     legacy_names = sorted(
         _DASK_ML_ARGUMENTS.keys() - {name for own in signatures for name in own.parameters}
     )
@@ -93,7 +94,8 @@ def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         for name in kwargs.keys() & legacy_names:
             value, known = kwargs.pop(name), _DASK_ML_ARGUMENTS[name]
-            if known is not None and repr(value) not in map(repr, known[0]):  # It may be an array.
+            # The reprs are compared because `value` may be an array, for which == is elementwise.
+            if known is not None and repr(value) not in map(repr, known[0]):
                 caller = function.__qualname__.removesuffix(".__init__")
                 raise IncompatibleError(f"{caller}({name}={value!r}) is not available: {known[1]}")
         return function(*args, **kwargs)

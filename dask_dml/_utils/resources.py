@@ -44,7 +44,8 @@ def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
     with suppress(OSError):  # This file exists only on Linux.
         own = (root / "proc/self/cgroup").read_text(encoding="utf-8").rpartition("::")[2].strip()
     folder = top / own.lstrip("/")
-    # The limits of all ancestor cgroups apply too. In a container, the root is its own cgroup.
+    # The limits of all ancestor cgroups apply too. `top` is included, because inside a container it
+    # is the container's cgroup.
     for group in (folder, *folder.parents):
         with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
             limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))

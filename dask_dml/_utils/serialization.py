@@ -1,4 +1,4 @@
-"""The one codec for state: nested values and records, as JSON plus named arrays.
+"""Serialisation of nested values, dataclasses and named tuples as JSON plus named arrays.
 
 Saved models, checkpoints and the parameter server's snapshots all use it. Values come back with the
 same types and bits, except that a NaN written in the JSON loses its sign and payload. Nothing is
@@ -27,7 +27,8 @@ from numpy.typing import NDArray
 LENGTH = struct.Struct("<Q")  # a length prefix, in bytes
 _ALIGNED_BYTES = 16  # packed arrays start at offsets that are multiples of this
 _NUMERIC_KINDS = "biufc"
-# Array names become file names, so any key that does not match is replaced by its position.
+# Dict keys become part of array names, and so of file names. In those names, a key that does not
+# match this pattern is replaced by its index in the dict.
 _SAFE_KEY = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 _SCALARS = {np.dtype(code).name: np.dtype(code).type for code in "?bhiqBHIQefd"}
 
@@ -39,7 +40,7 @@ class Encoded(NamedTuple):
     arrays: Mapping[str, NDArray[Any]]
 
     def split_record(self) -> dict[str, Encoded]:
-        """Return the fields of an encoded record, so that each can be decoded separately."""
+        """Split an encoded dataclass or named tuple into fields that can be decoded separately."""
         _, state = self.data["object"]
         return {name: Encoded(data, self.arrays) for name, data in state.items()}
 
@@ -58,9 +59,11 @@ def encode(
 ) -> Encoded:
     """Encode a value. Its numeric arrays are named by their path, such as "trees.values".
 
-    ``get_state`` returns the keyword arguments from which `decode` can rebuild an object, or None
-    if it cannot be stored, which raises a TypeError. Arrays below the top level that have fewer
-    than ``inline_below`` elements are written in the JSON.
+    ``get_state(obj)`` returns the keyword arguments from which `decode` can rebuild ``obj``. If it
+    returns None, the object cannot be stored and a TypeError is raised.
+
+    An array with fewer than ``inline_below`` elements is written in the JSON itself, unless it is
+    ``value`` or a direct item of ``value``.
 
     Examples
     --------
@@ -118,9 +121,9 @@ def _allow_nothing(name: str) -> Any:
 def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -> Any:
     """Rebuild the value that was passed to `encode`.
 
-    ``get_class`` is the allow-list. It returns the class, or another function of an object's state,
-    for a class name, and raises a LookupError for any name that is not allowed. Malformed data
-    raises one of `MALFORMED_CONTENT_ERRORS`.
+    ``get_class(name)`` decides which classes may be created. It returns a class or factory, which
+    is called with the object's fields as keyword arguments, or raises LookupError if the name is
+    not allowed. Malformed data raises one of `MALFORMED_CONTENT_ERRORS`.
     """
 
     def read(data: Any) -> Any:
@@ -190,7 +193,7 @@ _TAGS = {*_READERS, "array", "object"}
 
 
 def to_bytes(value: Any) -> bytes:
-    """Encode a value that contains no records as a single string of bytes."""
+    """Encode a value as bytes. It must not contain dataclasses, named tuples or other objects."""
     data, arrays = encode(value, lambda _: None)
     # The header is JSON text because MessagePack has no integers beyond 64 bits.
     return b"".join(pack(json.dumps(data), arrays))
@@ -213,7 +216,10 @@ def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
 
 
 def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArray[Any]]]:
-    """Read the joined buffers of `pack`. If ``frame`` is writable, the arrays are views into it."""
+    """Return the header and the arrays from ``frame``, the concatenated buffers from `pack`.
+
+    The arrays are views into ``frame`` if it is writable, and copies otherwise.
+    """
     end = LENGTH.size + int.from_bytes(frame[: LENGTH.size], "little")
     head = memoryview(frame)[LENGTH.size : end]
     header, specs = msgpack.unpackb(head, use_list=False, strict_map_key=False)

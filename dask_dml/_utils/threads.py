@@ -1,8 +1,8 @@
 """CPU affinity and busy-waiting for the client and its local workers during short rounds.
 
-A virtual machine gives up an idle core, and gets it back late and with cold caches, which costs
-boosted trees up to a quarter of their run time. So, as in OpenMP, the thread that serves RPCs is
-pinned to its own cores and spins briefly after each reply. This is only possible on Linux.
+On a virtual machine, the host takes an idle core away, and returns it late and with cold caches.
+This costs boosted trees up to a quarter of their run time. So, as in OpenMP, the thread that serves
+RPCs is pinned to its own cores and spins briefly after each reply. This is only possible on Linux.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def pin_to_cores(number: int, n_workers: int) -> None:
     if sys.platform != "linux":
         return
     with suppress(OSError):  # A sandbox may forbid this.
-        # Without SCHED_BATCH, the first worker preempts the client before it has called the others.
+        # Without SCHED_BATCH, the first worker to receive an RPC preempts the client, which then
+        # sends the other workers their RPCs late.
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         cores = sorted(os.sched_getaffinity(os.getpid()))
@@ -61,8 +62,9 @@ def spin_wait(connection: socket.socket) -> None:
 class HelperThreads:
     """A thread pool for the client's own computations between two RPCs. Call `close` when done.
 
-    Spinning workers make their cores look busy, so Linux would schedule a helper on the caller's
-    core. We therefore exclude that core from the helpers' affinity.
+    Busy-waiting workers make their cores look occupied, so Linux would put a helper thread on the
+    same core as the thread that calls `run`. We therefore exclude that core from the helpers'
+    affinity.
     """
 
     def __init__(self) -> None:

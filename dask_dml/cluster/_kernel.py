@@ -25,7 +25,7 @@ class _Centers(NamedTuple):
 
     panels: Array  # negated and transposed in groups of eight, shape (groups, p, 8)
     half_squares: Array  # half the squared norm of each centre
-    flat: Array  # one centre after the other
+    flat: Array  # the centres concatenated, followed by eight zeros
 
 
 class _Assignment(NamedTuple):
@@ -56,18 +56,23 @@ def assign_rows(
 ) -> tuple[Array, Array]:
     """Write each sample's nearest centre to ``labels`` and the squared distance to ``distance2``.
 
-    Ties go to the centre with the lowest index. ``pieces`` yields consecutive parts of the samples
-    (n, p), which are overwritten. ``centers`` has shape (k, p), ``origin`` has shape (p,), and the
-    other arrays have shape (n,). Returns the total weight of each cluster, shape (k,), and the
-    weighted sum of its samples relative to the origin, shape (k, p).
+    Ties go to the centre with the lowest index.
+
+    - ``pieces`` yields the samples (n, p) in consecutive batches, which are overwritten.
+    - ``centers`` has shape (k, p).
+    - ``origin`` (p,) is subtracted from the samples and the centres, to preserve precision.
+    - ``weight``, ``labels`` and ``distance2`` have shape (n,).
+
+    Returns the total weight of each cluster, shape (k,), and the weighted sum of its samples
+    relative to the origin, shape (k, p).
     """
     centers = centers - origin
     k, p = centers.shape
     n_panels, start = -(-k // LANES), 0
     padded = np.zeros((n_panels * LANES, p))
     padded[:k] = centers
-    # In |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, the first term is the same for all
-    # centres, so only the other two are needed to find the nearest one.
+    # We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c. The term |x|**2 / 2 is the same for
+    # all centres, so it is not needed to find the nearest one.
     panels = np.ascontiguousarray(-padded.reshape(n_panels, LANES, p).transpose(0, 2, 1))
     half_squares = np.full(n_panels * LANES, np.inf)
     half_squares[:k] = 0.5 * (centers * centers).sum(axis=1)
@@ -122,8 +127,8 @@ def _assign(
                     nearest, best_score = c, scores[r, c]
             labels[i] = nearest
             w = weight[i] if len(weight) > 0 else 1.0
-            # The distance is recomputed directly, because the scores suffer from cancellation when
-            # it is small. The last rows are copied first, so that loads of eight stay in bounds.
+            # We recompute the distance directly, because deriving a small distance from `scores`
+            # suffers from cancellation. The last rows are copied, to keep SIMD loads in bounds.
             at = i * p
             sum_squares = splat(0.0)
             if at + p + LANES > rows.size:

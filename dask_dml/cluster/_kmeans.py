@@ -48,10 +48,13 @@ class KMeans(
     ----------
     n_clusters : int
     init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
-        Initialisation method. The first two both select k-means||, the scalable variant of
-        k-means++, which clusters a random subsample enriched with distant points. "random" picks
-        the centres at random from a subsample. A callable is called as
-        ``init(sample, n_clusters, random_state)`` and must return the centres.
+        Initialisation method:
+
+        - "k-means||" and "k-means++" both run k-means||, the scalable variant of k-means++, which
+          clusters a random subsample enriched with distant points.
+        - "random" picks the centres at random from a subsample.
+        - A callable ``init(sample, n_clusters, random_state)`` must return the centres.
+        - An array gives the initial centres.
     n_init : int or "auto"
         Number of runs on the subsample. The best one is then refined on the full data. "auto" means
         1 for "k-means++", as in scikit-learn, and 10 otherwise.

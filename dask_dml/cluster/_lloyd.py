@@ -71,8 +71,9 @@ class ClusterSums(SumRecord):
 class Nearest:
     """Assigns each sample of X (n, p) to its nearest centre; ties go to the lowest index.
 
-    ``labels`` holds the index of the centre and ``distance2`` the squared distance to it, both of
-    shape (n,). ``sums`` is relative to ``origin``, which defaults to the result of `choose_origin`.
+    - ``labels`` (n,): the index of each sample's nearest centre.
+    - ``distance2`` (n,): the squared distance to that centre.
+    - ``sums``: the `ClusterSums`, relative to ``origin``, which `choose_origin` picks by default.
     """
 
     def __init__(
@@ -163,10 +164,10 @@ class Inertia(Query[np.float64]):
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """The samples with the largest keys. Adding two selections keeps the top ``n_rows``."""
+    """The result of `SelectDistantRows`. Adding two keeps the ``n_rows`` with the largest keys."""
 
     n_rows: int  # maximum number of samples to keep
-    keys: Array  # shape (m,), descending
+    keys: Array  # squared distances or random sampling keys, shape (m,), descending
     rows: Any  # shape (m, p), float64; CSR unless the blocks are dense
     weight: Array  # shape (m,)
     total: float  # sum of the unnormalised sampling probabilities of all candidates
@@ -187,9 +188,11 @@ class SelectedRows:
 class SelectDistantRows(Query[SelectedRows]):
     """Selects samples that are far from their nearest centre.
 
-    Without a ``seed``, it selects the farthest samples. With one, it samples at random with
-    probability proportional to weight times squared distance, or to weight alone if there are no
-    centres. Samples with zero weight and samples that coincide with a centre are never selected.
+    - If ``seed`` is None, the ``n_rows`` farthest samples are selected.
+    - Otherwise, ``n_rows`` samples are drawn at random, with probability proportional to weight
+      times squared distance, or to weight alone if there are no centres.
+
+    Samples with zero weight and samples that coincide with a centre are never selected.
 
     References
     ----------

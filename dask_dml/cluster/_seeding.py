@@ -80,11 +80,12 @@ class Starts:
     def best(self, points: Any, weight: Array) -> Array:
         """Return the centres (k, p) of the run with the lowest inertia on dense or CSR points."""
         k, (n_points, n_features) = self.n_clusters, points.shape
-        if n_points < k:  # This happens if all other samples have zero weight.
+        if n_points < k:  # This happens if fewer than k samples have a positive weight.
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
-        # Hashed text leaves most features empty, and the centres are zero in those.
+        # Skip features that are zero in all points, as most are for hashed text. The centres are
+        # zero in those features too.
         used, centers = np.union1d(points.indices, [0]), np.zeros((k, n_features))
         centers[:, used] = self._best(points[:, used], weight)
         return centers
@@ -186,7 +187,7 @@ class Sample:
 class SeedingState(State):
     """State of `Seeding`."""
 
-    # Centres (k, p) fitted to the first draw, and at the end to all draws. Initially empty.
+    # Empty at first, then the centres (k, p) fitted to the first draw, and finally to all draws.
     centers: Array
     sample: Sample  # samples from all draws so far
     # Number of samples drawn and total sampling weight in each of the d draws, shape (d,).
@@ -243,7 +244,10 @@ class Seeding(Solver[SeedingState]):
         return replace(state, value=result.total, centers=centers, reason=CONVERGED)
 
     def _seeds(self, state: SeedingState, n_draws: int) -> Array:
-        """Return the centres from the first draw, plus the samples of draws 1 to n_draws - 1."""
+        """Return the points that draw number ``n_draws`` measures its distances from.
+
+        These are the centres fitted to draw 0, followed by the samples of draws 1 to n_draws - 1.
+        """
         start, stop = state.n_drawn[:1].sum(), state.n_drawn[:n_draws].sum()
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])

@@ -264,10 +264,11 @@ class Estimator(Storable):
     ) -> Iterator[Run]:
         """Choose where to compute, and keep the data loaded there for the ``with`` block.
 
-        If ``is_fit``, this also manages checkpoints and sets the common fitted attributes. See
-        `Runtime.arrange_columns` for ``needs_rows`` and ``stays_for``; by default, the estimator
-        needs all features of a sample on one worker. If ``may_fetch``, small data is fetched from
-        the cluster, because fitting it in this process is faster.
+        - ``needs_rows``, ``stays_for``: see `Runtime.arrange_columns`. By default, the estimator
+          needs all features of a sample on one worker.
+        - ``may_fetch``: whether small data may be fetched from the cluster, because fitting it in
+          this process is faster.
+        - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
         """
         name, runtime = type(self).__name__, self._runtime()
         needs_rows = name if needs_rows is None else needs_rows
@@ -357,7 +358,8 @@ class Estimator(Storable):
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "checkpoint" and isinstance(value, str) and without_secrets(value) != value:
-            value = Checkpoint(value)  # its repr hides secrets, which scikit-learn would print
+            # scikit-learn prints parameters. Unlike a URL string, a `Checkpoint` hides secrets.
+            value = Checkpoint(value)
         super().__setattr__(name, value)
 
     def _check_arguments(self) -> None:
@@ -379,7 +381,7 @@ class Estimator(Storable):
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
         """Raise an `IncompatibleError` if the estimator does not support this training plan.
 
-        ``reason`` replaces the estimator's name in the message as the cause of the restriction.
+        The message names ``reason`` as the cause, or the estimator if ``reason`` is empty.
         """
         if not plan.is_default:
             raise IncompatibleError(

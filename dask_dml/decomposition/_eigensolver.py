@@ -93,9 +93,10 @@ class ProjectionPhases(StatisticsPhases):
 
 @dataclass(frozen=True, slots=True)
 class ScoresGram(Phase):
-    """Computes the Gram matrix of the projections, and passes them on to the column blocks.
+    """Computes the Gram matrix of the projections, and sends the projections to the column blocks.
 
-    The weighted projections take the place of the per-sample residuals of a linear model.
+    Each column block multiplies the weighted projections by its features, as it would multiply the
+    residuals for the gradient of a linear model.
     """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
@@ -128,7 +129,7 @@ class Eigensolver(Solver[EigensolverState]):
     total: float  # total sum of squares, which is the trace of the matrix
     scale: float  # factor that normalises weighted sums to a mean sample weight of 1
     # An extra row, shape (p,), that is appended to the centred data. It is zero for PCA. For an
-    # uncentred SVD it is ``sqrt(n) * mean``, which undoes the effect of centring on the matrix.
+    # uncentred SVD it is ``sqrt(n) * mean``, which turns the scatter matrix into ``X.T @ X``.
     offset: Array
     n_wanted: int
     n_vectors: int  # vectors per query; if it equals p, the first query yields the whole matrix
@@ -202,7 +203,7 @@ def _extend_basis(vectors: Array, basis: Array) -> Array:
     """
     if len(basis) == basis.shape[1]:
         return np.empty((0, len(basis)))
-    for _ in range(2):  # One Gram-Schmidt pass is inaccurate if the remainder is small.
+    for _ in range(2):  # One Gram-Schmidt pass is inaccurate for vectors close to the basis's span.
         vectors = vectors - (vectors @ basis.T) @ basis
     directions, sizes, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
     n_new = int(np.count_nonzero(np.abs(np.diag(sizes)) > _ROUNDING))

@@ -62,7 +62,7 @@ _NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are r
 class Decomposed(NamedTuple):
     """The principal directions of a dataset, with its column statistics."""
 
-    columns: Moments  # the weight is the number of rows
+    columns: Moments  # mean and scatter of each column; their `weight` is the number of rows
     vectors: Array  # shape (l, p)
     squares: Array  # squared singular value of each direction, shape (l,)
 
@@ -216,7 +216,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         self._check_arguments()
         name, is_federated = type(self).__name__, isinstance(rows.dataset, OwnedDataset)
         width = sum(getattr(rows.X, "shape", ())[1:])
-        # Only the full scatter matrix requires all columns of a row to be in one block.
+        # Computing the full scatter matrix needs whole rows. The iterative solver does not.
         needs_rows = "" if width > MAX_GRAM_FEATURES and not is_federated else None
         with self._open_run(rows, needs_rows) as opened:
             n_columns = len(names := opened.source.feature_names)
@@ -234,8 +234,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
                 mean, scatters = summary.moments.mean[:-1], scale * scatter.diagonal()
                 n_vectors, known = n_columns, ProjectedSums(scatter, scatter)
-                # The components that reach a variance fraction are the leading ones, which are
-                # accurate without a refinement pass.
+                # A float `n_components` keeps only the leading components, which are accurate
+                # already. Setting `n_wanted` to 0 skips the pass that refines small eigenvalues.
                 if isinstance(self.n_components, float):
                     n_wanted = 0
                 executor = PrecomputedSums(opened.executor, Projection, known, summarized)
@@ -278,8 +278,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
 def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.intp] | None:
     """Return the indices of the nonzero columns of sparse data, or None to use all columns.
 
-    At least ``min_columns`` are returned. Hashed text leaves most features empty, and the
-    components are zero in those.
+    Hashed text leaves most columns zero, and the components are zero in those columns too. If
+    fewer than ``min_columns`` are nonzero, the first ``min_columns`` columns are included as well.
     """
     is_used = (summary.lower != 0.0) | (summary.upper != 0.0)
     is_used[:min_columns] |= np.count_nonzero(is_used) < min_columns

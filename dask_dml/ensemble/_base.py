@@ -254,7 +254,7 @@ class TreeEstimator(RunParameters, Estimator):
             with closing(HelperThreads()) as helpers:
                 solver = make_solver(summary.total, initial, seed, helpers)
                 spec = opened.describe("trees", type(solver.objective.loss).__name__)
-                # Report a tolerance of 0: we plan to grow all trees, and `tol` only stops early.
+                # `tol` only controls early stopping, so we report 0: the plan is to grow all trees.
                 spec = replace(spec, n_columns=n_columns, tol=0.0)
                 state: EnsembleState
                 state, self.n_passes_ = opened.train(solver, spec, summary)
@@ -360,7 +360,7 @@ class TreeEstimator(RunParameters, Estimator):
         return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
-        """Return the function that maps raw predictions (n, K) to predictions, and its dtype."""
+        """Return a function from raw predictions (n, K) to predictions, and their output dtype."""
         return self._get_loss().inverse_link, np.float64
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -410,7 +410,7 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
         return self._map_raw_predictions(X, *self._probabilities())
 
     def _probabilities(self) -> tuple[Callable[[Array], Any], Any, int]:
-        """Return the function that maps raw predictions to probabilities, its dtype, and K."""
+        """Return a function from raw predictions to probabilities, its output dtype, and K."""
         n_classes = len(self.classes_)
         return partial(_predict_probabilities, self._get_loss(), n_classes), np.float64, n_classes
 

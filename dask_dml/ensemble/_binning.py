@@ -29,8 +29,8 @@ _PIECE_ROWS, _PIECE_VALUES = 2048, 2**17
 # In-memory data is split into large blocks, because every block adds overhead to every tree node.
 # We still make at least `_MIN_BLOCKS`, so that several threads or workers can share the work.
 _BLOCK_ROWS, _MIN_BLOCKS = 500_000, 4
-# Bytes per sample in addition to its bins: the raw target, the encoded target, and the training
-# state for one output.
+# Bytes that a block needs per sample, not counting the binned features. This covers the raw target,
+# the encoded target, and the training state for one output.
 ROW_BYTES = 33
 
 
@@ -221,11 +221,11 @@ def _compute_bin_thresholds(values: Array, max_bins: int) -> Array:
     last = np.arange(len(distinct) - 1)
     if len(distinct) > max_bins:
         top_counts = np.sort(counts)[::-1][:max_bins]
-        # sizes[k] is the size of the other bins if the k most frequent values get a bin each.
+        # If the k most frequent values get one bin each, the other bins average sizes[k] samples.
         sizes = (counts.sum() - np.cumsum(top_counts) + top_counts) / np.arange(max_bins, 0, -1)
         weights = np.minimum(counts / sizes[np.argmax(top_counts <= sizes)], 1.0)
         last = np.flatnonzero(np.diff(np.floor(np.cumsum(weights) - 0.5 * weights)))
-    # The threshold next to an infinite value is the finite number of the largest magnitude.
+    # Thresholds are midpoints. `nan_to_num` makes a midpoint next to an infinite value finite.
     with np.errstate(invalid="ignore"):
         return np.unique(np.nan_to_num(0.5 * distinct[last] + 0.5 * distinct[last + 1]))
 

@@ -132,7 +132,7 @@ class Objective(NamedTuple):
 
 
 class StaleBlockError(RuntimeError):
-    """Raised by a block that missed the previous query and needs the full query, not a delta."""
+    """Raised by a block that missed an earlier query, so it needs the full query, not its delta."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,7 @@ class StartTrees(Query[LossSums]):
 
     objective: Objective
     n_finished: int  # number of finished trees
-    trees: Trees | None  # all finished trees; None if the blocks lack only those in `last`
+    trees: Trees | None  # all finished trees; None in a delta, where blocks need only `last`
     last: tuple[GrownTree, ...]  # the most recent batch of trees that were grown together
 
     reads = _KEPT
@@ -210,7 +210,7 @@ class BuildHistograms(Query[Histograms]):
     def _build(self, blocks: Sequence[Block]) -> Histograms:
         n_nodes, objective = [len(nodes) for nodes in self.nodes_to_build], self.start.objective
         states: list[TreeBlockState] = [block.kept[BLOCK_STATE] for block in blocks]
-        # The blocks share one pool. Otherwise, every block that has ever been first in a shard
+        # The blocks share one buffer pool. Otherwise, every block that has ever been `blocks[0]`
         # would hold on to megabytes of buffers.
         for state in states:
             state.buffer_pool = states[0].buffer_pool
@@ -285,7 +285,7 @@ class TreeBlockState:
     still be running an old one.
     """
 
-    # The groups of samples that get a new tree's leaf values.
+    # A new tree's leaf values are added for both the in-bag and the out-of-bag samples.
     _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
     # These attributes are kept when the block is spilled or moved to another worker, because
     # recomputing them requires all trees.
@@ -300,13 +300,13 @@ class TreeBlockState:
             threading.Lock(),
             BufferPool(),
         )
-        # Number of trees included in the raw predictions, or -1 if those must be recomputed.
+        # Number of trees included in `_raw_predictions`, or -1 if that array must be recomputed.
         self._n_finished = -1
         self.bins = self._partition_bins = np.empty((0, 0), np.uint8)
         self._raw_predictions = np.empty((0, 0))  # shape (K, n)
         self._baseline = np.empty(0)  # the baseline that the raw predictions started from
-        # Both have one row per tree being grown. The first holds the gradients and hessians (see
-        # `quantize_gradients`), and the second the sample indices, grouped by node.
+        # Both arrays have one row per tree being grown. `_gradient_buffer` holds the gradients and
+        # hessians (see `quantize_gradients`). `_sample_indices` lists the samples, grouped by node.
         self._gradient_buffer, self._sample_indices = (
             np.empty((0, 0), np.int32),
             np.empty((0, 0), np.int32),
@@ -403,7 +403,7 @@ class TreeBlockState:
 
     def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
         """Add the predictions of the trees from index ``first`` onwards."""
-        # Using `trees` itself where possible lets all blocks share its cached moves.
+        # `take` returns a new object, which would not share the cached `Trees._moves` of `trees`.
         missing = trees.take(first, len(trees)) if first else trees
         missing.add_predictions(bins, objective.n_narrow, self._raw_predictions)
 
@@ -449,7 +449,7 @@ class TreeBlockState:
         self._is_quantized = False
 
     def prepare(self, bins: NDArray[np.uint8], query: BuildHistograms) -> None:
-        """Catch up with the query's trees if needed, and quantise the gradients and hessians."""
+        """Get ready to build histograms: compute the gradients if stale, and quantise them."""
         if (
             not self.n_splits
             or self._count_applied_trees(query.start.objective) != query.start.n_finished

@@ -42,11 +42,10 @@ class EnsembleState(State):
     curve: Array  # shape (n_iter + 1, 2)
     baseline: Array  # raw prediction before the first tree, shape (K,)
     has_baseline: bool  # False while the baseline of a quantile loss is still being computed
-    # The remaining fields are only used within a round: the loss sums from its start, the trees
-    # being grown, and the quantile search for their leaf values.
-    loss_sums: LossSums | None = None
-    growers: list[TreeGrower] | None = None
-    search: QuantileSearch | None = None
+    # The fields below are only used while one batch of trees is being grown.
+    loss_sums: LossSums | None = None  # losses and gradient statistics before this batch
+    growers: list[TreeGrower] | None = None  # one per tree of the batch
+    search: QuantileSearch | None = None  # for a quantile loss: finds leaf values or the baseline
 
 
 @dataclass(eq=False)
@@ -59,12 +58,12 @@ class EnsembleSolver(Solver[EnsembleState]):
     init_step: InitBlockState
     helpers: HelperThreads  # threads that search for splits
     max_iter: int
-    # Trees and loss curve of the previous fit, for a warm start. Its baseline is in `objective`.
+    # Trees and loss curve of the previous fit, for a warm start. `objective` has their baseline.
     initial_trees: Trees
     initial_curve: Array
     patience: int = 0  # iterations without improvement before stopping early; 0 disables this
     tol: float = 0.0
-    # Blocks of a separate validation set, held in this process with both steps already applied.
+    # Blocks of `X_val`, held in this process. `encoder` and `InitBlockState` have been applied.
     validation_blocks: Sequence[Block] = ()
 
     def __post_init__(self) -> None:
@@ -89,7 +88,7 @@ class EnsembleSolver(Solver[EnsembleState]):
     def restore(self, stored: Encoded) -> EnsembleState:
         classes = {cls.__name__: cls for cls in (EnsembleState, Trees, LossSums)}
         state: EnsembleState = decode(stored, classes.__getitem__)
-        # Without loss sums, the next query makes the new blocks compute their gradients.
+        # Clearing `loss_sums` makes the next query `StartTrees`, which recomputes the gradients.
         return replace(state, loss_sums=None)
 
     def steps(self, state: EnsembleState) -> list[Step]:
@@ -169,7 +168,8 @@ class EnsembleSolver(Solver[EnsembleState]):
         if state.growers is not None:
             state.growers[0].set_leaf_values(values)
             return self._finish_trees(state, state.growers)
-        # The search has limited precision, so we repeat it until the residuals' quantile is zero.
+        # The search has limited precision, so we keep correcting the baseline until the quantile of
+        # the residuals is zero.
         is_last = not 0.0 < abs(values[0]) < np.inf
         baseline = state.baseline + (0.0 if is_last else values)
         return replace(state, baseline=baseline, has_baseline=is_last, loss_sums=None)
@@ -189,7 +189,7 @@ class EnsembleSolver(Solver[EnsembleState]):
             assert self._quantile is not None
             return replace(state, loss_sums=loss_sums, search=QuantileSearch(self._quantile, (0,)))
         n_iter = len(state.trees) // len(state.baseline)
-        # After resuming from a checkpoint, the latest losses are recomputed and replace the old.
+        # After resuming from a checkpoint, the recomputed losses replace the last row of `curve`.
         is_new, is_known = n_iter > state.n_iter, n_iter == state.n_iter and state.value < np.inf
         curve = np.vstack([state.curve[:-1] if is_known else state.curve, loss_sums.means])
         progress = np.inf

@@ -34,10 +34,11 @@ from dask_dml.ensemble._kernels.scores import TRAINING
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.errors import IncompatibleError
 
-# A sample is drawn at most this many times per tree. Fewer than 1 in 100,000 would be drawn more.
+# A sample is drawn at most this many times per tree. The cap affects about 1 in 100,000 samples.
 _MAX_DRAWS = 7
-# Memory budget for the trees that are grown at the same time, and the bytes that one tree needs per
-# sample and per histogram bin of each leaf.
+# - `_GROWING_BYTES`: memory budget for all the trees that are grown at the same time.
+# - `_TREE_ROW_BYTES`: bytes that one tree needs per sample.
+# - `_LEAF_BIN_BYTES`: bytes that one leaf needs per histogram bin.
 _GROWING_BYTES, _TREE_ROW_BYTES, _LEAF_BIN_BYTES = 256e6, 12, 48
 _CLASS_BASELINE = 0.5  # baseline prediction for each class
 _FUNCTIONS = {"sqrt": math.sqrt, "log2": math.log2}

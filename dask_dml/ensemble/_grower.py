@@ -35,12 +35,13 @@ from dask_dml.errors import IncompatibleError
 _WORD_BITS = 64
 # Knuth's 64-bit LCG multiplier, which makes the hashes of different paths differ in all bits.
 _PATH_FACTOR = 6364136223846793005
-# Low-gain splits are deferred if at least this fraction of the candidates has a typical gain.
+# Splits with less than `typical_gain` are deferred if at least this fraction of the candidates
+# reaches that gain; see `TreeGrower._split_next`.
 _TYPICAL_GAIN_FRACTION = 0.25
-# A tree that has reached `max_leaf_nodes` is complete once at most this fraction of its splits is
-# new. The children of those last splits become leaves.
+# A tree that has reached `max_leaf_nodes` is complete once at most this fraction of its best splits
+# has yet to be made. Those splits are then made, and their children become leaves.
 _FINAL_SPLITS_FRACTION = 1 / 32
-# Minimum gain, relative to the typical quantisation error of a gradient. Less may be pure noise.
+# A split's gain must be this many times the gain that quantisation noise alone typically gives.
 _MIN_GAIN_TO_NOISE = 16.0
 # Each task of the multithreaded split search handles this many sibling pairs.
 _PAIRS_PER_TASK = 4
@@ -65,7 +66,7 @@ class TreeParameters:
     learning_rate: float = 1.0
     feature_fraction: float = 1.0  # fraction of the features that is sampled at each node
     min_samples_split: int = 2
-    pure_value: float = math.inf  # absolute value of a pure node, which is never split
+    pure_value: float = math.inf  # a node whose absolute value reaches this is pure: never split it
     max_leaf_value: float = math.inf  # bound on the absolute leaf value, before the learning rate
     # Sets of features that may interact within a branch; empty if there is no constraint.
     interaction_groups: tuple[frozenset[int], ...] = ()
@@ -157,11 +158,12 @@ class HistogramPool:
 class TreeGrower:
     """Grows one tree from the histograms that the blocks build.
 
-    In each query, the blocks apply ``splits``, of which they already know the first ``n_known``,
-    and build the histograms of ``nodes_to_build``. That is the root at first, and afterwards the
-    smaller child of each new split. Pass the histograms to `grow`, and repeat until ``is_complete``
-    is true. ``typical_gain`` estimates the smallest gain in the finished tree, based on earlier
-    trees.
+    In each query, the blocks apply ``splits`` and build the histograms of ``nodes_to_build``. Pass
+    the histograms to `grow`, and repeat until ``is_complete`` is true.
+
+    - ``nodes_to_build``: the root at first, and afterwards the smaller child of each new split.
+    - ``n_known``: the number of ``splits`` that the blocks received with earlier queries.
+    - ``typical_gain``: an estimate, from earlier trees, of the finished tree's smallest gain.
     """
 
     def __init__(
@@ -216,9 +218,9 @@ class TreeGrower:
         """Split the next batch of nodes, and choose the children whose histograms to build.
 
         Once the tree has `max_leaf_nodes` leaves, better splits found later may displace low-gain
-        ones. We therefore defer low-gain splits as long as enough other candidates have a typical
-        gain. This does not change the tree, and fewer histograms are built for nodes that end up
-        being discarded.
+        ones. We therefore defer splits with less than ``typical_gain``, as long as enough other
+        candidates reach that gain. Deferring does not change the tree, and builds fewer histograms
+        for nodes that end up being discarded.
         """
         self.n_known, self.nodes_to_build = len(self._split), list[int]()
         while not (self.nodes_to_build or self.is_complete):

@@ -95,8 +95,8 @@ class BaseHistGradientBoosting(TreeEstimator):
     do_early_stopping_ : bool
     train_score_, validation_score_ : ndarray of shape (iterations + 1,)
         Negative mean loss on the training and validation sets, before the first iteration and after
-        each one. Both are empty without early stopping, and the second also without a validation
-        set.
+        each one. Both are empty without early stopping. ``validation_score_`` is also empty if
+        there is no validation set.
     """
 
     learning_rate: Positive = 0.1

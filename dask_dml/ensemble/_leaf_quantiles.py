@@ -55,7 +55,8 @@ class QuantileSearch:
     def __init__(self, level: float, leaves: Sequence[int]) -> None:
         self._level, self.leaves = level, tuple(leaves)
         self.upper = np.empty(0, np.int64)
-        # Cumulative weight at the quantile, minus the weight of all smaller upper digits.
+        # After the first pass: the weight still needed to reach each quantile, counted from the
+        # start of the bin `upper`.
         self._remaining_weight = np.empty(0)
         self.values: Array | None = None
 

@@ -128,10 +128,12 @@ def _describe_nodes(
 ) -> dict[str, Any]:
     """Return the ONNX attributes that describe all nodes and leaves.
 
-    ``positions`` maps each feature of the binner to its index in the operator's input. ``n_before``
-    is the number of outputs that precede the trees' own. Many runtimes support only threshold
-    splits, so a categorical split becomes a chain of threshold nodes. The chain has one node per
-    run of consecutive bins that go the same way, and all its nodes lead to the same two children.
+    Many runtimes support only threshold splits, so a categorical split becomes a chain of threshold
+    nodes. The chain has one node per boundary between bins that go different ways, and all its
+    nodes lead to the same two children.
+
+    - ``positions``: the index in the ONNX operator's input of each of the binner's features.
+    - ``n_before``: 1 if a constant output for the first class precedes the trees' outputs, else 0.
     """
     nodes, ends = list[_Node](), [*trees.roots[1:, 0].tolist(), len(trees.columns)]
     lefts = trees.children.tolist()

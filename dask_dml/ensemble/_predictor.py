@@ -65,7 +65,7 @@ class Trees:
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""
         nodes = np.append(self.roots[:, 0], len(self.columns))[[first, stop]]
-        # A tree's bitsets begin with the dummy one that its leaves share.
+        # Each tree's first bitset is a dummy that its leaves share, so the minimum is its start.
         starts = np.minimum.reduceat(self.rules, self.roots[:, 0])
         words = np.append(starts, len(self.words))[[first, stop]]
         arrays = {field.name: getattr(self, field.name)[slice(*nodes)] for field in fields(self)}

@@ -51,7 +51,8 @@ def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[An
     lengths, parts = None, None
     if type(X).__module__.startswith("dask.bag"):
         parts = X.to_delayed()
-    elif not (kinds is object and isinstance(X, list | tuple)):  # dicts here are documents
+    # With a custom analyzer, a list may hold dicts as documents; do not read them as table rows.
+    elif not (kinds is object and isinstance(X, list | tuple)):
         X = unwrap_array(X, "X")
         if isinstance(X, EncodedRows) and not X.is_persisted:  # e.g. the output of an imputer
             X = X.to_frame([*X.columns])

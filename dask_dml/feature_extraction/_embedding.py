@@ -239,7 +239,7 @@ def _load_once(model: str, revision: str, max_tokens: int) -> Model:
 
 
 def _fetch_model_files(model: str, revision: str) -> Path:
-    """Return the folder with a model's files, fetching them from the Hub unless it is a folder."""
+    """Return the folder with a model's files; ``model`` is a local folder or a name on the Hub."""
     try:
         import onnxruntime  # noqa: F401
         import tokenizers  # noqa: F401

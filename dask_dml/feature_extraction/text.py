@@ -96,7 +96,7 @@ class _Vectorizer(SavedWhole, BaseEstimator):
 
     @property
     def _kinds(self) -> Any:
-        """The accepted document types: text, or anything with custom callables or file input."""
+        """The accepted document types: text, or any object with a custom callable or file input."""
         has_callable = self.preprocessor or self.tokenizer or callable(self.analyzer)
         return object if has_callable or self.input != "content" else (str, bytes)
 

@@ -25,9 +25,9 @@ from dask_dml.metrics._summary import (
 )
 
 _MAX_GROUPS = 12
-# A group is reported if its mean error exceeds this many standard errors.
+# A category is reported as biased if its mean residual exceeds this many standard errors.
 _Z_THRESHOLD = 4.0
-# Smaller groups are never reported, because their standard error is itself too uncertain.
+# Categories with fewer rows than this are never reported, as their standard error is unreliable.
 _MIN_GROUP_ROWS = 33
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
@@ -61,8 +61,8 @@ def analyse_test_set(
     """Compute all the test set results that `report.html` displays."""
     # The metrics and the feature importance take about equally long, so they run concurrently.
     with warnings.catch_warnings(), ThreadPoolExecutor(1) as pool:
-        # The pass over the test set has already issued any warnings about the data, and those from
-        # the small bootstrap fits are irrelevant.
+        # Warnings are ignored here. `run_test_pass` has already warned about the data, and warnings
+        # from the small bootstrap fits say nothing about the user's model.
         warnings.simplefilter("ignore")
         measured = pool.submit(_analyse_predictions, steps, tested, target)
         importance = None
@@ -77,7 +77,8 @@ def _has_one_target(steps: FittedSteps, scored: ScoredSamples) -> bool:
 
 def _analyse_predictions(steps: FittedSteps, tested: EvaluationData, target: str) -> dict[str, Any]:
     scored = tested.scored
-    # Sorting once here speeds up the later steps that sort by score.
+    # Sort the rows by score. `_count_by_threshold` and `_describe_errors` rely on this order, and
+    # it speeds up the metrics that sort.
     if scored.scores.ndim == 1:
         order = np.argsort(scored.scores)
         scored = ScoredSamples._make(None if each is None else each[order] for each in scored)
@@ -257,7 +258,9 @@ def _count_by_threshold(
 ) -> dict[str, Any]:
     """For a range of thresholds, count the rows predicted positive and the true positives.
 
-    ``values`` must be sorted in ascending order.
+    ``values`` holds the probabilities or scores in ascending order, and ``actual`` the 0/1 labels.
+    The result also has the thresholds, the default threshold, and the total weight of all rows and
+    of the positive rows.
     """
     thresholds = np.quantile(values, np.linspace(0.0, 1.0, 101))
     thresholds = np.append(thresholds, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
@@ -301,7 +304,7 @@ def _describe_classes(
 def _describe_errors(predicted: Array, actual: Array) -> dict[str, Any]:
     """Return the actual values binned by prediction, and the distribution of the residuals."""
     errors = actual - predicted
-    # The rows are already sorted by prediction, so these parts are quantile bins.
+    # The rows are already sorted by prediction, so equal slices of them are quantile bins.
     parts = np.array_split(np.arange(len(errors)), min(20, len(errors)))
     curve = [
         [predicted[part].mean(), actual[part].mean(), *np.quantile(actual[part], [0.1, 0.9])]

@@ -27,22 +27,25 @@ from dask_dml.inspection._test_pass import MISSING, FittedSteps, Sample
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._summary import compute_class_indices
 
-# Each kind of result uses this many rows of the sample. Partial dependence needs a prediction for
-# every row at every grid value.
+# Numbers of sampled rows used for permutation importance, partial dependence and SHAP values.
+# Partial dependence uses few, because it needs a prediction for every row at every grid value.
 _SHUFFLED_ROWS, _EFFECT_ROWS, _SHAP_ROWS = 2_000, 300, 400
 _N_SHUFFLES = 3
-# At most this many columns are permuted, and this many get a partial dependence plot.
+# At most `_MAX_SHUFFLED` columns are permuted, and `_MAX_EFFECTS` get a partial dependence plot.
 _MAX_SHUFFLED, _MAX_EFFECTS = 50, 8
 # A column with less than this fraction of the largest importance gets no partial dependence plot.
 _MIN_IMPORTANCE_FRACTION = 0.01
-# A partial dependence plot shows at most this many grid points, or this many categories.
+# A partial dependence plot shows up to `_MAX_POINTS` grid points or `_MAX_CATEGORIES` categories.
 _MAX_POINTS, _MAX_CATEGORIES = 12, 8
-# Limits on the categories that are screened for strong effects, and on the rows predicted for that.
+# To choose which categories to plot, `_select_strongest` tries at most `_MAX_CANDIDATES` of them,
+# and makes at most `_SCREENING_ROWS` predictions in total.
 _MAX_CANDIDATES, _SCREENING_ROWS = 1_000, 6_000
 _N_FITS, _N_DRAWS = 20, 100
-# Bootstrap fits stop after this many seconds. Fewer than five fits give no useful error estimate.
+# No bootstrap fit starts after `_FITS_S` seconds. With fewer than `_MIN_FITS` fits, the plots get
+# no error bands.
 _FITS_S, _MIN_FITS = 10.0, 5
-# Two Newton steps from the fitted model vary as much as full bootstrap refits do (Andrews 2002).
+# A bootstrap fit may stop after two Newton steps from the fitted coefficients: such estimates have
+# about the same variance as fully converged ones (Andrews 2002).
 _NEWTON_STEPS = 2
 # The unit of the SHAP values depends on the link function of the tree ensemble.
 _UNITS = {
@@ -91,7 +94,10 @@ def compute_feature_importance(
 def _compute_permutation_importance(
     steps: FittedSteps, sample: Sample
 ) -> list[tuple[Any, float, float]]:
-    """Return each column's permutation importance and its standard deviation, largest first."""
+    """Return (column name, mean importance, standard deviation) tuples, most important first.
+
+    Of a wide table, only the `_MAX_SHUFFLED` columns most related to the predictions are included.
+    """
     table, y = sample.table[:_SHUFFLED_ROWS], sample.y[:_SHUFFLED_ROWS]
     if table.shape[1] > _MAX_SHUFFLED:
         predicted = steps.compute_outputs(_score(steps, sample, table))[:, 0]
@@ -117,7 +123,11 @@ def _score(steps: FittedSteps, sample: Sample, table: pd.DataFrame) -> Array:
 
 
 def _correlate(column: pd.Series[Any], predicted: Array) -> float:
-    """Measure how strongly the predictions depend on a column, by their variance between bins."""
+    """Measure how strongly the predictions depend on a column.
+
+    The rows are binned by the column's value. The result is the between-bin sum of squares of
+    ``predicted``.
+    """
     codes, categories = factorise(column)
     if len(categories) > _MAX_CATEGORIES:
         if column.dtype.kind in "iuf":
@@ -148,7 +158,8 @@ def _compute_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
 class _Grid(NamedTuple):
     """The grid of one partial dependence plot, for a column or a component of a datetime column.
 
-    ``at`` holds the grid values, and ``columns`` the replacement column for each of them.
+    ``at`` holds the grid values. ``columns[i]`` is the input column with every row set to
+    ``at[i]``. ``part`` is "hour", "weekday" or "date" for a datetime column, and "" otherwise.
     """
 
     kind: str  # "number", "levels" or "date"
@@ -198,10 +209,11 @@ def _build_grids(steps: FittedSteps, sample: Sample, name: Any) -> Iterator[_Gri
 def _select_strongest(
     steps: FittedSteps, sample: Sample, name: Any, rows: NDArray[np.intp], counts: NDArray[np.intp]
 ) -> NDArray[np.intp]:
-    """Select the most frequent category, and those whose predictions differ most from the mean.
+    """Choose the `_MAX_CATEGORIES` categories of column ``name`` to plot, and return their indices.
 
-    The categories are ordered by frequency. ``rows`` has the index of a sample row for each of
-    them, and ``counts`` their frequencies.
+    Category i occurs ``counts[i]`` times in ``sample.table``, for example in row ``rows[i]``.
+    Category 0 must be the most frequent, and is always chosen. The remaining places go to the
+    categories whose partial dependence is furthest from the average over all categories.
     """
     base = sample.table[: min(_SCREENING_ROWS // len(rows), _EFFECT_ROWS)]
     table = base.take(np.tile(np.arange(len(base)), len(rows))).reset_index(drop=True)
@@ -278,11 +290,12 @@ def _compute_partial_dependence(
 def _make_replicates(
     steps: FittedSteps, sample: Sample, n_fitted: int | None
 ) -> tuple[list[tuple[Any, float]], str]:
-    """Return replicates of the last step that reflect its sampling variability, and a caption.
+    """Return variants of the last step that reflect its sampling variability, and a caption.
 
-    The replicates are drawn from the covariance of the coefficients if it is known, and are
-    bootstrap fits otherwise. Each comes with a factor that scales the standard deviation of the
-    predictions. The caption describes the method.
+    The variants have coefficients drawn from the model's covariance matrix if that is known, and
+    are bootstrap fits otherwise. They are returned as (model, factor) pairs: the standard deviation
+    of their predictions, times ``factor``, is the standard error. The caption describes the method.
+    Both results are empty for tree models, or if too few bootstrap fits succeed.
     """
     last = steps.last
     if hasattr(last, "feature_importances_"):
@@ -292,7 +305,8 @@ def _make_replicates(
     encoded, y, n_rows = steps.encode(sample.rebuild(sample.table)), sample.y, len(sample.y)
     options, factor = {}, 1.0
     if n_fitted is not None and has_fit_parameter(last, "sample_weight"):
-        # These weights keep the penalty as strong, relative to the loss, as in the original fit.
+        # Weighting the sample up to `n_fitted` rows keeps the penalty as strong, relative to the
+        # loss, as in the original fit.
         options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
         factor = min(n_rows / n_fitted, 1.0) ** 0.5
     replicates: list[tuple[Any, float]] = []
@@ -369,7 +383,12 @@ def _draw_coefficients(last: Any) -> list[Any]:
 def _explain_trees(
     steps: FittedSteps, sample: Sample, columns: Sequence[Any]
 ) -> dict[str, Any] | None:
-    """Return SHAP values per column for some rows, with the percentile ranks of their inputs."""
+    """Return the SHAP section of the report, or None if there are no SHAP values to show.
+
+    For each of ``columns``, it has the SHAP values of up to `_SHAP_ROWS` rows and, for numbers and
+    times, each row's percentile rank in that column. A multiclass model is explained for the most
+    frequent class.
+    """
     last = steps.last
     if not (hasattr(last, "shap_values") and columns):
         return None

@@ -36,7 +36,8 @@ SEVERITIES = np.array(["none", "small", "moderate", "large"], dtype=object)
 # These thresholds separate the severities for standardised mean differences and for Cohen's h
 # (Cohen 1988, where "moderate" is called "medium").
 COHEN = (0.2, 0.5, 0.8)
-# The population stability index (Siddiqi 2006) has no "small" severity, so a threshold is repeated.
+# The same thresholds for the population stability index (Siddiqi 2006). It has no "small" severity,
+# so 0.1 is repeated to make that range empty.
 STABILITY = (0.1, 0.1, 0.25)
 # This is the family-wise error rate: the probability of any false positive in a whole profile or
 # comparison.
@@ -69,9 +70,14 @@ class Profile(Printed):
         Statistics of a numeric y, overall (``"all"``) and in each row block.
     outliers : DataFrame
         One row per difference between a row block and the rest of the data, largest effect first.
-        Its columns are the ``block`` number; ``what`` differs ("mean", "missing" or "class"); the
-        ``name`` of the column or class; the ``value`` in the block and in the ``rest``; ``effect``
-        and ``p_value`` (see Notes); and a description in ``words``.
+        It has these columns:
+
+        - ``block``: the block number.
+        - ``what``: the statistic that differs, which is "mean", "missing" or "class".
+        - ``name``: the name of the column or class.
+        - ``value``, ``rest``: the statistic in the block, and in the rest of the data.
+        - ``effect``, ``p_value``: see Notes.
+        - ``words``: the difference, described in a sentence.
     features : Columns
         Statistics of X, for use by `compare`.
     response : Columns or None
@@ -86,9 +92,9 @@ class Profile(Printed):
     statistic, and at most half of the blocks can be outliers. The p-values are upper bounds from
     Bernstein's inequality, which holds for any distribution.
 
-    For at least 65,536 rows overall, or 8,192 in a block, the quantiles are estimated from a random
-    sample that does not depend on the chunking. With 99 % probability, the rank error is then below
-    0.6 % in ``columns``, and below 1.5 % in ``blocks`` or when there are thousands of columns.
+    Quantiles are estimated from a random sample if the data has at least 65,536 rows, or a block at
+    least 8,192. The sample does not depend on the chunking. With 99 % probability, the rank error
+    is below 0.6 % in ``columns`` (1.5 % with thousands of columns) and below 1.5 % in ``blocks``.
 
     Examples
     --------
@@ -269,7 +275,7 @@ def _detect_outliers(
     outliers["effect"], outliers["p_value"] = effect.size[at], effect.p_value[at]
     outliers["words"] = [_describe(row) for row in outliers.itertuples()]
     if class_counts is not None and class_counts.shape[1] == 2:
-        # With two classes, the first proportion follows from the second, so only one is reported.
+        # The proportions of two classes sum to 1, so only the second class is reported.
         outliers = outliers[
             (outliers["what"] != "class") | (outliers["name"] != class_counts.columns[0])
         ]
@@ -287,8 +293,8 @@ def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]
     means = np.where(is_known, [own.mean for own in blocks], np.nan)
     means[:, ~is_known.any(axis=0)] = 0.0
     distances = np.abs(means - np.nanmedian(means, axis=0))
-    # Ties go to the later block, so of two blocks equally far from the median, the earlier one can
-    # be flagged as an outlier.
+    # The blocks are sorted in reverse so that, of two blocks equally far from the median, the later
+    # one is selected first. The earlier one can then be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
     is_core: NDArray[np.bool_] = np.argsort(order, axis=0) < -(-is_known.sum(axis=0) // 2)
     return is_core
@@ -328,12 +334,15 @@ class Drift(Printed):
     old, new : str
         Locations of the data.
     columns : DataFrame
-        One row per column, largest drift first. ``mean_difference`` is the new mean minus the old,
-        divided by the square root of their average variance. ``variance_ratio`` is the new variance
-        divided by the old. ``missing_change`` is the new minus the old fraction of missing values,
-        and ``missing_effect`` is Cohen's h of these fractions. See Notes for ``stability_index``
-        and ``verdict``. Columns present in only one dataset come first, marked "only in old" or
-        "only in new".
+        One row per column of the data, largest drift first. Columns present in only one dataset
+        come first, marked "only in old" or "only in new". The statistics are:
+
+        - ``mean_difference``: new mean minus old mean, divided by the square root of the average of
+          the two variances.
+        - ``variance_ratio``: new variance divided by old variance.
+        - ``missing_change``: new minus old fraction of missing values.
+        - ``missing_effect``: Cohen's h of those two fractions.
+        - ``stability_index``, ``verdict``: see Notes.
     target : DataFrame or None
         For class labels, one row per class with its ``old`` and ``new`` proportion, ``effect``
         (Cohen's h) and ``verdict``. For a numeric target, one row with the same statistics as
@@ -341,11 +350,14 @@ class Drift(Printed):
 
     Notes
     -----
-    The verdict for a column is the most severe of three. The standardised mean difference and
-    Cohen's h are each "small" from 0.2, "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, where
-    "moderate" is called "medium"). The population stability index is "moderate" from 0.1 and
-    "large" from 0.25 (Siddiqi 2006). A difference that is not significant, by the same test as in
-    `Profile`, counts as "none".
+    A column's verdict is the most severe rating of these three statistics:
+
+    - ``mean_difference`` and ``missing_effect`` are "small" from an absolute value of 0.2,
+      "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, where "moderate" is called "medium").
+    - ``stability_index``, the population stability index, is "moderate" from 0.1 and "large" from
+      0.25 (Siddiqi 2006).
+
+    A difference that is not significant at the 1 % level after Bonferroni correction is "none".
 
     The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
     the old data. These fractions are derived from the quantiles in the profiles, and inherit their
@@ -454,7 +466,7 @@ def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
 
 
 def _drift(old: Columns, new: Columns) -> pd.DataFrame:
-    """Compare two datasets with the same columns."""
+    """Return the `Drift.columns` table for two datasets that have the same columns."""
     before, after = old.statistics, new.statistics
     missing_before, missing_after = before.missingness, after.missingness
     mean = mean_difference(before, after)
@@ -512,7 +524,7 @@ class Effect(NamedTuple):
 
 
 def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return the standardised mean difference of each column, ``other`` minus ``one``.
+    """Return each column's standardised mean difference, ``other`` minus ``one``, and its p-value.
 
     The difference is divided by the square root of the average of the two variances (Austin 2009).
     """
@@ -525,9 +537,9 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
 
 
 def proportion_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return Cohen's h for two proportions: 2 arcsin(sqrt(p)) of ``other`` minus that of ``one``.
+    """Return Cohen's h of each column, 2 arcsin(sqrt(q)) - 2 arcsin(sqrt(p)), and its p-value.
 
-    The proportions are the means of 0/1 columns, such as one-hot encoded categories.
+    p and q are the means of a 0/1 column, such as a one-hot category, in ``one`` and in ``other``.
     """
     difference, p_value = _compare_means(one, other)
     # A mean outside [0, 1] is not a proportion, and gives NaN here.

@@ -22,8 +22,8 @@ from dask_dml.errors import DataError
 from dask_dml.inspection._error_analysis import analyse_test_set
 from dask_dml.inspection._test_pass import FittedSteps, run_test_pass
 
-# These fitted attributes rank the features. Each is mapped to the title of its table in the report
-# and the heading of the value column.
+# A fitted model may rank its features in one of these attributes. The values are the title of the
+# report's table and the heading of its value column.
 _ATTRIBUTES = {
     "coef_": ("Largest coefficients", "coefficient"),
     "feature_importances_": ("Most important features", "importance"),

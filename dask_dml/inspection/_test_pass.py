@@ -1,6 +1,8 @@
 """The single pass over the test set that a model report is based on.
 
-It collects the scores of all rows, sums by category and by hour, and a random sample of the rows.
+It collects the model's output for every row, a random sample of the rows, and the sums needed to
+compare predictions with targets per category and per hour. Each chunk, partition or slice of the
+test set (a "part") is processed separately.
 """
 
 from __future__ import annotations
@@ -59,12 +61,13 @@ from dask_dml.metrics._evaluate import (
 from dask_dml.metrics._summary import compute_class_indices, is_known_class, unknown_classes_error
 
 _SAMPLE_ROWS, _SAMPLE_SEED = 5_000, 0x5A3B1E07
-# In-memory data is scored in parts of this many rows, one part per thread at a time.
+# The model is applied to in-memory data in slices of this many rows, one per thread at a time.
 _PART_ROWS = 250_000
-# Columns with more distinct values than this, such as ids, are not used to group the rows. Numeric
-# columns have the lower limit.
+# The error analysis skips columns with too many distinct values, such as ids. The limit is
+# `_MAX_NUMERIC_VALUES` for numeric columns and `_MAX_CATEGORIES` for all others.
 _MAX_CATEGORIES, _MAX_NUMERIC_VALUES = 1_000, 20
-# Wider matrices are not converted to dense tables, so the report has no groups or sample for them.
+# A matrix with more columns than this is not converted to a dense table. Its report then has no
+# error analysis by category and no feature importance.
 _MAX_COLUMNS = 2_000
 MISSING = "missing"
 SUMS = ("rows", "weight", "predicted", "actual", "squares")
@@ -84,7 +87,10 @@ class FittedSteps:
         self._encoders = {each.column: each for each in getattr(encoder, "encoders", ())}
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
-        """Return the columns seen during fit, if known. Any other column may be the target."""
+        """Return the columns that the model was fitted on, leaving out extras such as the target.
+
+        All ``columns`` are returned if the fitted names are unknown or are not all among them.
+        """
         first, columns = self.first[0] if self.first else self.last, [*columns]
         fitted_columns = [*getattr(first, "feature_names_in_", columns)]
         return fitted_columns if {*fitted_columns} <= {*columns} else columns
@@ -115,9 +121,9 @@ class FittedSteps:
     def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
         """Return a predicted and an actual value per row, whose means agree in a calibrated model.
 
-        For regression, these are the prediction and the target. For binary classification, they are
-        the probability of the positive class and the 0/1 label. For multiclass, they are the
-        probability of the predicted class and whether that prediction is correct.
+        - Regression: the prediction and the target.
+        - Two classes: the probability of the positive class, and the 0/1 label.
+        - Multiclass: the predicted class's probability, and 1 if that class is correct, else 0.
         """
         y, outputs = scored.y, self.compute_outputs(scored.scores)
         if not self.is_classifier:
@@ -146,14 +152,17 @@ class FittedSteps:
 
 
 def _copy_for_workers(step: Any) -> Any:
-    """Return a copy of a step that can be sent to workers, and that refits in process."""
+    """Return a copy of a fitted step that can be sent to workers.
+
+    The copy has no callbacks, checkpoint or history, and any refit of it runs without a cluster.
+    """
     copied = deepcopy(step) if hasattr(step, "transformers_") else copy(step)
     for name, value in {"callbacks": (), "checkpoint": None, "_history": None}.items():
         if name in vars(copied):
             setattr(copied, name, value)
     for each in walk_steps(copied):
-        # Checks for too many missing or rare values are turned off, because a single partition or a
-        # column set to a constant is not a representative batch.
+        # Turn off the checks for too many missing or rare values. They would raise false alarms on
+        # a single partition, or when partial dependence sets a column to a constant.
         if hasattr(each, "_schema"):
             each._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in each._schema.items()}
     if "runtime" in vars(copied):
@@ -173,8 +182,11 @@ class Sample(NamedTuple):
 class EvaluationData:
     """Everything that a report needs to know about the test set.
 
-    ``groups`` maps each column to a table of the `SUMS` for each of its categories. ``times`` holds
-    the same sums for each hour of the datetime column named by ``time``.
+    - ``scored``: the targets, model outputs and weights of all rows that were not excluded.
+    - ``groups``: for each column, a table of the `SUMS` with one row per category.
+    - ``time``: the name of the first datetime column, or "" if there is none.
+    - ``times``: a table of the `SUMS` with one row per hour of that column.
+    - ``sample``: a random sample of the rows, for feature importance.
     """
 
     scored: ScoredSamples
@@ -196,7 +208,8 @@ class _Part(NamedTuple):
     like: Any  # the first row, as an example of the model's input type
 
 
-# A part yields its results (None if no row could be scored) and the targets of its excluded rows.
+# `_test_part` returns this pair: its results (None if all rows were excluded), and the targets of
+# the excluded rows.
 _Outcome = tuple[_Part | None, NDArray[Any]]
 
 
@@ -204,7 +217,8 @@ def run_test_pass(model: Any, X: Any, y: Any = None, sample_weight: Any = None) 
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
-    # Only scores may leave the parties, so federated data gets no groups and no sample.
+    # Parties share the model's outputs but not their features, so federated data gets no sums by
+    # category and no sample of rows.
     if hasattr(opened.dataset, "owners"):
         return EvaluationData(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
@@ -273,7 +287,12 @@ def _test_part(
     y: NDArray[Any],
     weight: Array | None,
 ) -> _Outcome:
-    """Score one part, excluding rows whose target is missing or is an unknown class."""
+    """Apply the model to one chunk of the test set, and collect its sums and sampled rows.
+
+    Rows whose target is missing or is an unknown class are excluded. Returns a `_Part`, or None if
+    no rows remain, and the targets of the excluded rows. ``number`` is unique to the chunk and
+    seeds its sampling.
+    """
     y = flatten_labels(steps.last, y)
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
@@ -285,7 +304,7 @@ def _test_part(
         weight = None if weight is None else weight[is_known]
     if not len(y):
         return None, excluded
-    # Models would convert a plain `CategoricalBlock` to a dense matrix.
+    # The block is given column names, because models convert an unnamed one to a dense matrix.
     if type(X) is CategoricalBlock:
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
@@ -335,7 +354,11 @@ def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
 
 
 def _sum_by_code(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
-    """Sum each of ``terms`` by code, giving the `SUMS` table. A term of None counts the rows."""
+    """Return a table of the `SUMS` with one row per group, indexed by ``names``.
+
+    ``codes`` holds each row's group index. ``terms`` has one array of per-row values for each of
+    the `SUMS`, where None counts the rows.
+    """
     sums = {
         name: np.bincount(codes, values, len(names))
         for name, values in zip(SUMS, terms, strict=True)

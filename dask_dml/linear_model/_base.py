@@ -65,8 +65,8 @@ _OTHER_SOLVERS = {
     "svd": "auto",
 }
 
-# The bound on the relative gap includes rounding errors of about this size, so a gap below it never
-# triggers a warning.
+# The bound on the relative gap includes rounding errors of about this size. A smaller gap therefore
+# never triggers a convergence warning, even if it exceeds `tol`.
 _ROUNDING = 1e-12
 # If the objective falls below this fraction of its initial value, the fit is suspiciously good and
 # is checked for target leakage.
@@ -283,10 +283,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return run.summarize(LinearDataSummaryQuery(kind, names, fraction, with_moments))
 
     def _choose_sample_fraction(self, source: Source) -> float:
-        """Choose the fraction of rows to subsample and fit first in this process; 0 for none.
+        """Return the fraction of rows to fit first in this process, or 0 to skip that step.
 
-        There is no subsample for federated data, whose rows must stay with their parties, or for
-        proximal methods, which draw their own subsamples.
+        The step is skipped for federated data, whose rows must stay with their parties. It is also
+        skipped for proximal methods, which draw their own subsamples.
         """
         if not self._starts_from_sample or self._needs_newton or source.columns.is_owned:
             return 0.0
@@ -299,7 +299,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return 1 if is_known else super()._expected_rounds(source)
 
     def _is_warm(self) -> bool:
-        # The part of a model that one party holds may have no intercept.
+        # Check `intercept_` rather than `coef_`: one party's part of a federated model can have
+        # coefficients but no intercept.
         return self.warm_start and hasattr(self, "intercept_")
 
     def _initial_point(self, problem: Problem) -> Array:
@@ -329,7 +330,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return None
 
     def _max_moment_features(self) -> int:
-        """Return the maximum number of features for which to solve from second moments alone."""
+        """Return the maximum number of features for which the data summary includes `JointMoments`.
+
+        Least squares can be solved from these moments without another pass over the data.
+        """
         return 0
 
     def _has_gap_bound(self) -> bool:
@@ -338,11 +342,19 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     @property
     def _needs_newton(self) -> tuple[str, str] | None:
-        """The parameter that requires Newton's method and why other solvers fail, or None."""
+        """None if any solver works; otherwise two strings for the error message.
+
+        They are the name of the parameter that requires Newton's method, and the reason why the
+        other solvers cannot be used.
+        """
         return None
 
     def _whole_rows_reason(self) -> str:
-        """Name the estimator or parameter that needs whole rows on one worker, or return ""."""
+        """Return the estimator or setting that needs all columns of a row on one worker.
+
+        The text, such as "Ridge(positive=True)", is used in messages. It is empty if the columns
+        may stay split.
+        """
         if self._needs_whole_rows:
             return type(self).__name__
         return f"{type(self).__name__}(solver='newton')" if self._method == "newton" else ""
@@ -492,6 +504,6 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
 
 
 def _uncertainty(fit: tuple[SolverState, str]) -> tuple[bool, bool, float]:
-    """Sort key that ranks a fit higher the less certain its convergence is."""
+    """Sort key that puts the worst fit last: unconverged, then unknown gap, then largest gap."""
     state, _ = fit
     return state.reason != CONVERGED, bool(np.isnan(state.gap)), state.gap

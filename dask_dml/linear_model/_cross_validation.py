@@ -140,7 +140,10 @@ class JointlySolved(CrossValidated):
         return outcomes
 
     def _pool_scores(self, states: Sequence[GridState]) -> Sequence[GridState]:
-        """Average the scores over targets so they share one penalty, unless `alpha_per_target`."""
+        """Average the scores over the targets, so that all targets select the same penalty.
+
+        With `alpha_per_target`, the states are returned unchanged.
+        """
         if self.alpha_per_target:
             return states
         scores = np.mean([state.scores for state in states], axis=0)
@@ -167,7 +170,10 @@ class JointlySolved(CrossValidated):
         return replace(middle, penalty=L2Penalty(penalty.strength + penalty.absolute))
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
-        """Create the solver that refits the best penalty on all rows, from its latest point."""
+        """Create the solver that refits on all rows with the best penalty.
+
+        The refit starts from the point that cross-validation reached for that penalty.
+        """
         problem = solver.problems[state.best]
         method: Newton | ProximalNewton
         if problem.penalty.absolute:
@@ -182,7 +188,10 @@ class JointlySolved(CrossValidated):
 def _chain_solvers(
     solvers: Sequence[Solver[Any]], follow: Callable[[Sequence[Any]], Solver[Any]], *states: Any
 ) -> Solver[Any]:
-    """Chain `solvers`, followed by the solver that `follow` builds from their final states."""
+    """Return a solver that runs `solvers` in order, and then ``follow(final_states)``.
+
+    `states` is only used in the recursion, for the final states of the solvers that have finished.
+    """
     if len(states) == len(solvers):
         return follow(states)
     return SequentialSolver(

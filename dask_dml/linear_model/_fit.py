@@ -1,8 +1,8 @@
 """Solves an estimator's optimisation problem, optionally starting with a random subsample.
 
-The subsample is collected with the data summary and kept in this process. It is solved only to
-within its statistical error, since its optimum merely approximates that of the full data. Its
-Hessians are then used to speed up the fit on all rows; see
+The subsample is drawn during the data summary and kept in this process. Its optimum only
+approximates the optimum of the full data, so the subsample is solved no more precisely than its
+sampling error. Hessians of the subsample then speed up the fit on all rows; see
 `dask_dml.linear_model._solvers.subsampled`.
 
 References
@@ -51,8 +51,8 @@ from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
 # Default fraction of the rows in the subsample, and its maximum size in bytes.
 _SAMPLE_FRACTION = 1 / 32
 _MAX_SAMPLE_BYTES = 128_000_000
-# The subsample needs this many rows per coefficient. With fewer, the classes tend to be separable
-# and its optimum is far from that of the full data.
+# The subsample needs this many rows per coefficient. With fewer rows, the classes tend to be
+# separable, which puts the subsample's optimum far from the full data's optimum.
 _MIN_ROWS_PER_TERM = 25
 # Subsampling does not pay off if it needs more than this fraction of the rows, or if X has fewer
 # than `_MIN_VALUES` entries.
@@ -80,7 +80,7 @@ def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> fl
 def is_worth_solving(problem: Problem, fraction: float) -> bool:
     """Whether it saves time to first solve a subsample with this fraction of the rows.
 
-    It never does for the squared loss, whose optimum is known after a single round.
+    This is always False for the squared loss, whose optimum is known after a single round.
     """
     n_rows = fraction * problem.summary.n_rows
     is_curved = problem.loss.self_concordance > 0.0 and problem.penalty.is_smooth
@@ -150,10 +150,10 @@ def solve(
 ) -> Outcome:
     """Solve the problem for one column of y.
 
-    ``start`` is the initial point in the problem's coordinates, shape (d,). ``method`` is either a
-    solver or one of the names in `_base.OWN_SOLVERS`. ``sample_fraction`` is the fraction of the
-    rows in the summary's subsample, or 0 if it has none. ``passes`` is the number of passes over
-    the data made so far.
+    - ``start``: the initial point in the problem's coordinates, shape (d,).
+    - ``method``: a solver, or one of the names in `_base.OWN_SOLVERS`.
+    - ``sample_fraction``: the fraction of the rows in ``summary``'s subsample, or 0 if it has none.
+    - ``passes``: the number of passes over the data so far.
     """
     executor, plan, columns = run.executor, run.plan, run.source.columns
     goal, has_whole_rows = (problem, run.tol, run.max_iter), columns.n_parts == 1

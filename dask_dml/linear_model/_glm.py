@@ -397,7 +397,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 def _target_std(summary: DataSummary) -> float:
     """Return the standard deviation of the target, or 1 if all targets are zero."""
     target = summary.target_moments
-    # The lower bound gives a constant target a scale that is proportional to its value.
+    # A constant target has no variance, so its scale is set to 1e-6 times its absolute value.
     spread = float(max(np.sqrt(target.variance), 1e-6 * abs(target.mean)))
     return spread if spread > 0.0 else 1.0
 
@@ -421,7 +421,7 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     verbose: Any = no_effect(0)
 
     def _problem(self, loss: losses.Loss, summary: DataSummary) -> Problem:
-        # The lower limit keeps the inverse square from overflowing.
+        # Clipping at 1e-150 keeps ``intercept_scaling ** -2`` from overflowing.
         strength = max(float(self.intercept_scaling), 1e-150) ** -2.0
         return Problem(
             loss,

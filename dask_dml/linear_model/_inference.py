@@ -27,11 +27,11 @@ INTERCEPT = "(Intercept)"
 # A feature is collinear if the preceding features explain all but this fraction of its squared
 # norm.
 _ALIASED = 1e-9
-# A feature that the fit depends on gets this lower threshold instead, which is the rounding error
-# of the sums.
+# This threshold replaces `_ALIASED` for a feature whose removal would change the deviance. It is
+# about the relative rounding error of the sums.
 _ROUNDING = 1e-14
-# A feature is constant if its variance is below this fraction of its mean square. The threshold can
-# be this small because centring is accurate to 16 digits and both quantities are squares.
+# A feature is constant if its variance is below this fraction of its mean square. That is a
+# standard deviation of 1e-11 times its magnitude, well above the rounding error of centring.
 _CONSTANT = 1e-22
 # Two sums over the same rows may differ by this relative amount due to rounding.
 _SUM_RTOL = 1e-9
@@ -163,9 +163,10 @@ def compute_inference_summary(
 ) -> Summary:
     """Build the `Summary` of the estimator named ``model`` from its likelihood sums.
 
-    ``columns`` holds the p feature names, and ``classes`` holds the K labels of a classifier. With
-    more than two classes, the coefficients are relative to the first class. ``level`` is the
-    confidence level, between 0 and 1.
+    - ``columns``: the p feature names.
+    - ``classes``: the labels of a classifier, or None. With more than two classes, the coefficients
+      are reported relative to the first class.
+    - ``level``: the confidence level, between 0 and 1.
     """
     if not 0.0 < level < 1.0:
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
@@ -318,7 +319,10 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
 
 
 def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[str]) -> None:
-    """Raise if rounding the estimates changes the deviance, as for features far from zero."""
+    """Raise an error if rounding the intercept to float64 could noticeably change the deviance.
+
+    This happens when a feature's mean is far from zero, which makes the intercept very large.
+    """
     center, n_terms = likelihood.center, likelihood.theta.shape[1]
     coef = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_terms - len(center) :])
     parts = np.abs(coef * center).max(axis=0, initial=0.0)
@@ -333,9 +337,11 @@ def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[
 def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -> NDArray[np.intp]:
     """Select the terms that are not collinear with earlier ones, by Cholesky decomposition.
 
-    `squared_norms` holds the squared norms of the columns before centring. `explained` estimates
-    the fraction of the null deviance that each term explains. It ensures that a term is dropped
-    only if that leaves the deviance unchanged.
+    - ``matrix``: the Fisher information.
+    - ``squared_norms``: the squared norm of each column before centring, used to detect constants.
+    - ``explained``: the estimated fraction of the null deviance that each term explains. A nearly
+      collinear term is kept if dropping it would change the deviance. If rounding errors make that
+      impossible, an `IncompatibleError` is raised.
     """
     diagonal = np.where(np.diagonal(matrix) > _CONSTANT * squared_norms, np.diagonal(matrix), 0.0)
     root = np.sqrt(np.where(diagonal > 0.0, diagonal, np.inf))

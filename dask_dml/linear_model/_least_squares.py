@@ -52,9 +52,9 @@ from dask_dml.linear_model._solvers.proximal import (
     squared_loss_after,
 )
 
-# The data summary includes second moments for up to this many features. Larger matrices would be
-# slow to send through the client, so they are computed in a training round, which adds them up from
-# worker to worker.
+# The data summary includes second moments for up to this many features. A larger matrix would be
+# slow to send through the client. It is computed in a training round instead, where the workers add
+# up their matrices among themselves.
 _MAX_MOMENT_FEATURES = 700
 # Memory limit for the Gram matrices, since this process holds one for every fold.
 _MAX_GRAM_BYTES = 1_000_000_000
@@ -81,8 +81,8 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     def _max_moment_features(self) -> int:
         if self._is_warm():
-            # The rounding errors of the moments would exceed the small improvement that a warm
-            # start has left to make.
+            # A warm start is already close to the optimum, and the remaining improvement would be
+            # lost in the rounding errors of the moments.
             return 0
         if self._needs_newton:
             return NARROW_TERMS - int(self.fit_intercept)
@@ -94,8 +94,9 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> Problem:
         penalty = ElasticNetPenalty(self._strength(summary), 0.0, self.positive)
-        # Without a penalty, the solution may not be unique. Solvers return the minimum-norm
-        # solution in their own coordinates, so all features must have the same scale there.
+        # Without a penalty, the solution may not be unique, and solvers return the one with the
+        # smallest norm in scaled coordinates. Giving all features the same scale (`isotropic`)
+        # makes that the solution with the smallest coefficients too.
         is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
         is_isotropic = is_unpenalised and self._method in ("auto", "newton")
         return Problem(
@@ -320,8 +321,8 @@ class RidgeCV(JointlySolved, LinearRegressor):
         elif self.scoring != "neg_mean_squared_error":
             metric = folds.R2Score(summary.target_moments.mean)
         alphas = self._values()
-        # As in `_LeastSquares`, alpha = 0 needs isotropic scaling for a minimum-norm solution. All
-        # the problems must use the same scaling, so it then applies to every alpha.
+        # With alpha = 0, the minimum-norm solution requires `Problem.isotropic`. All problems must
+        # scale the features alike, so one alpha of 0 makes every problem isotropic.
         is_isotropic = bool(np.any(alphas == 0.0))
         penalties = [ElasticNetPenalty(2.0 * alpha, 0.0) for alpha in alphas]
         shared_arguments = 2.0, summary, self.fit_intercept, is_isotropic

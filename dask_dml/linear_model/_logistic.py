@@ -86,8 +86,8 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
     Parameters
     ----------
     C : float
-        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty. If it is
-        not given, it is ``1 / alpha``. scikit-learn 1.10 deprecates it; here both are supported.
+        Inverse of the regularisation strength. Must be positive; ``inf`` means no penalty. Defaults
+        to ``1 / alpha``. scikit-learn 1.10 deprecates `C` in favour of `alpha`; both work here.
     alpha : float
         Regularisation strength, ``1 / C``. Must be non-negative; 0 means no penalty. Give either
         `alpha` or `C`.
@@ -170,8 +170,9 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         )
 
 
-# Resampling the data would change the objective by about n_coefficients / n_samples. The per-fold
-# models are solved to this fraction of that statistical error, which barely affects their ranking.
+# The objective has a relative sampling error of about n_coefficients / n_samples. The default
+# tolerance of the per-fold models is this fraction of that error, which is too small to have much
+# effect on which penalty wins.
 _PATH_TOL_FACTOR = 3e-3
 
 # Values of `scoring` that mean accuracy; "warn" is scikit-learn's default.
@@ -346,7 +347,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         best = state.best if self.refit else state.scores.argmax(axis=1)
         C_index, ratio_index = np.divmod(best, shape[2])
         alpha, C = np.mean(self.alphas_[C_index]), np.mean(self.Cs_[C_index])
-        if not self.refit:  # As in scikit-learn, the parameter that was given is averaged.
+        # As in scikit-learn, keep the average of C if `Cs` was given, and otherwise the average of
+        # alpha. The other value becomes its reciprocal.
+        if not self.refit:
             alpha, C = (alpha, _reciprocal(alpha)) if is_unset(self.Cs) else (_reciprocal(C), C)
         self.alpha_: Any = float(alpha)
         self.C_: Any = float(C)

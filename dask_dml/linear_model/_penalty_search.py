@@ -1,8 +1,8 @@
 """Hyperparameter search over the penalties of a linear model, sharing passes over the data.
 
-Each split's test set becomes one fold, so a pass that sums each fold separately serves all the
-training sets. Every model has the same objective as a separate fit to its training set. See
-`_solvers.cv_newton` for the solver.
+Each split's test set becomes one fold, and each training set is a union of folds. One pass that
+sums each fold separately therefore gives the sums of every training set. Every model has the same
+objective as a separate fit to its training set. See `_solvers.cv_newton` for the solver.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ _PENALTIES: dict[type, tuple[str, ...]] = {
 # The number of coefficients is limited because a Hessian is stored for every training set and
 # penalty.
 _MAX_COORDINATES = 2000
-# Values that vary by less than this fraction of their distance from the mean of all rows lose too
-# much precision when that mean is subtracted.
+# A subset's sums are centred on the mean of all rows. They are too imprecise to use if the subset's
+# standard deviation is below this fraction of the distance between its own mean and that mean.
 _MIN_VARIATION = 1e-3
-# A feature with a larger standard deviation than this may appear constant in a training set merely
-# because of rounding.
+# Dividing a feature by a standard deviation larger than this can round distinct values to the same
+# number, so the feature may wrongly appear constant in a training set.
 _MAX_SCALE = 1e3
 
 # scikit-learn scorers that can be computed from sums over rows. Each entry builds the metric from
@@ -136,9 +136,8 @@ def search_penalties(
     - ``models``: unfitted estimators that differ only in their `get_penalty_parameters`.
     - ``rows``: X, y and the sample weights.
     - ``metric``: a key of `SUMMED_SCORES`, or None for any other scorer.
-    - ``score``: the fallback scorer, called as ``score(model, X, y, sample_weight)``. X holds the
-      raw predictions of the candidate being scored, and ``model`` is a fitted estimator that passes
-      them through unchanged.
+    - ``score``: the scorer to use if the metric cannot be computed from sums. It is called as
+      ``score(identity_model, raw_predictions, y, sample_weight)``; see `_make_identity_model`.
     - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
       model is fitted as if the features had been scaled using only its own training set.
     """

@@ -78,7 +78,7 @@ class FittedLinearModel(Estimator):
             return self._map_partitions(predict_block, rows.X, dtype, *across)
 
         def multiply(parts: Sequence[da.Array]) -> list[da.Array]:
-            """Compute the partial raw predictions of each column block (one chunk wide each)."""
+            """Multiply each column block in `parts` by its own slice of the coefficients."""
             edges = pairwise(column_edges([part.shape[1] for part in parts]))
             return [
                 map_rows(
@@ -137,8 +137,8 @@ class FittedLinearModel(Estimator):
     def _rows_to_score(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
         """Return the features, target and sample weights, aligned and chunked identically.
 
-        If the features are lazy, the target is also lazy and has as many dimensions as the
-        predictions. A dataset provides its own target and weights.
+        If the features are lazy, the target is lazy too. A target of shape (n, 1) is flattened
+        unless the predictions are 2-D. A dataset provides its own target and weights.
         """
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         is_wide = self._is_multi_output and np.ndim(self.coef_) == 2

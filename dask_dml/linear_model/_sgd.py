@@ -41,7 +41,8 @@ _FEW_STEPS = 20
 # The learning rate is reported as too high if the objective exceeds that of an all-zero model by
 # this factor.
 _DIVERGENCE_FACTOR = 2.0
-# The factor is larger for the validation loss, because overfitting increases that loss too.
+# With early stopping, the validation loss is checked against this factor instead. It is larger
+# because overfitting also increases the validation loss.
 _VALIDATION_DIVERGENCE_FACTOR = 100.0
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
@@ -243,7 +244,7 @@ class _StochasticDescent(LinearEstimator):
     def _report_divergence(
         self, run: Run, summary: DataSummary, rule: StepRule, objectives: Array
     ) -> None:
-        """Report a too-high learning rate if the objective is far worse than an all-zero model."""
+        """Record a `TOO_FAR` fault if the final objective is far worse than an all-zero model's."""
         is_class = len(summary.classes) > 0  # classifiers use the targets -1 and 1
         size = (
             1.0 if is_class else math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
@@ -303,7 +304,8 @@ class _StochasticDescent(LinearEstimator):
             absolute=strength * ratio,
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
-            # With heterogeneous blocks, a higher learning rate would make them drift apart.
+            # A cap of 0 stops the kernel from raising the learning rate, which would make blocks
+            # with different target distributions drift apart.
             safe_eta=0.0 if _is_heterogeneous(summary) else 1.0 / (1.0 + float(square.sum())),
             # Features with a non-zero mean are correlated with the intercept, which reduces the
             # curvature.

@@ -71,9 +71,14 @@ class ScoredSamples(NamedTuple):
 
 
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredSamples:
-    """Apply a model to a test set in one pass; see `evaluate` for the arguments."""
+    """Return a test set's targets and weights, and the model's outputs, computed in one pass.
+
+    See `evaluate` for the arguments.
+    """
     rows = open_rows(X, y, sample_weight)
-    if isinstance(rows.dataset, JoinedRows):  # vertical parties already share scores and labels
+    # Parties that split the data by columns already share scores and labels, so only rows joined
+    # from several parties (`JoinedRows`) are checked.
+    if isinstance(rows.dataset, JoinedRows):
         rows.refuse_pinned("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
     scores, predicted_labels = compute_scores(model, rows.X), predict_labels(model, rows.X)
@@ -114,7 +119,10 @@ def compute_scores(model: Any, X: Any) -> Any:
 
 
 def predict_labels(model: Any, X: Any) -> Any:
-    """Return a classifier's predicted labels, or None if they follow from the highest score."""
+    """Return ``model.predict(X)`` for a classifier whose labels may not follow from its scores.
+
+    Returns None for a regressor, and for a classifier known to predict the top-scoring class.
+    """
     *_, last = iter_steps(model)
     return model.predict(X) if is_classifier(model) and not _returns_log_odds(last) else None
 

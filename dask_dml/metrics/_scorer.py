@@ -94,8 +94,8 @@ def is_standard_scorer(scorer: Any) -> bool:
         return all(map(is_standard_scorer, scorers.values()))
     if (metric := get_metric(scorer)) is None:
         return is_passthrough_scorer(scorer)
-    # The globals identify where a function was defined. `__module__` does not, because a user's
-    # decorator copies it from the metric that it wraps.
+    # `__globals__` tells us in which module a function was defined. `__module__` is unreliable,
+    # because a user's decorator may copy that attribute from the metric that it wraps.
     functions = metric, inspect.unwrap(metric)
     modules = (getattr(each, "__globals__", {}).get("__name__", "") for each in functions)
     return all(name.startswith(("sklearn.", "dask_dml.")) for name in modules)

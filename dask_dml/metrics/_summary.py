@@ -24,11 +24,12 @@ def classification_metrics(
 ) -> dict[str, float]:
     """Compute the metrics of a classifier whose sorted labels are ``classes``.
 
-    ``scores`` has shape (n,) for binary classification and (n, K) for multiclass. The result has
-    the keys n_rows, log_loss, brier, accuracy, balanced_accuracy, precision, recall and f1, plus
-    roc_auc and average_precision in the binary case. Those two are NaN if y contains only one
-    class. For multiclass, precision, recall and f1 are macro averages. See `compute_class_indices`
-    for ``predicted_labels``.
+    ``scores`` holds log-odds of shape (n,) for two classes, or log-probabilities of shape (n, K).
+    ``predicted_labels`` defaults to the class with the highest score.
+
+    The result has the keys n_rows, log_loss, brier, accuracy, balanced_accuracy, precision, recall
+    and f1. For multiclass, precision, recall and f1 are macro averages. For two classes, the result
+    also has roc_auc and average_precision, which are NaN if y contains only one class.
     """
     n_rows, predicted = len(y), compute_class_indices(classes, scores, predicted_labels)
     if sample_weight is not None:
@@ -118,9 +119,10 @@ def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataEr
 def count_by_class(
     codes: NDArray[np.intp], predicted: NDArray[np.intp], weight: Array | None, n_classes: int
 ) -> tuple[Array, Array, Array]:
-    """Count the true positives, the true samples and the predictions of each class.
+    """Return the weighted true positives, support and number of predictions of each class.
 
-    The counts are weighted, and each has shape (K,).
+    ``codes`` and ``predicted`` are the true and predicted class indices. Each of the three results
+    has shape (n_classes,).
     """
     is_correct = codes == predicted
     correct_weight = None if weight is None else weight[is_correct]

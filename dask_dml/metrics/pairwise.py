@@ -39,7 +39,7 @@ __all__ = [
 
 _SAMPLE_ROWS = 10_000
 # These metrics need the (co)variances of the whole dataset, which cannot be computed from one
-# block. Each is mapped to the argument that supplies them.
+# block. The dict maps each metric to the argument in which the user must pass its (co)variances.
 _VARIANCE_ARGUMENTS = {"seuclidean": "V", "mahalanobis": "VI"}
 # These scikit-learn arguments only save time. They are dropped for lazy data, and each block
 # computes its own norms.

@@ -38,8 +38,8 @@ from dask_dml.errors import CorruptChunkError, StoreFormatError
 
 logger = logging.getLogger(__name__)
 
-# Fraction of the memory that cached data may fill. The fits need as much again for the transformed
-# data.
+# Cached data may fill this fraction of the memory. The rest is left for the fits, whose transformed
+# copy of the data can be as large as the cache.
 _CACHE_FRACTION = 0.25
 _FEW_PARTS = 4
 _KIND = {"kind": "result", "version": __version__}
@@ -75,7 +75,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     warn_of_order(*inputs)
     opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
-    # The graphs are left unoptimised, so that the tasks they have in common run only once.
+    # The inputs' graphs are left unoptimised, so that a task shared by X and y runs only once.
     grids = [_to_parts(opened[n]) for n in lazy]
     parts = [part for grid in grids for part in grid.ravel()]
     with using_cluster() as client:
@@ -102,9 +102,10 @@ def _to_parts(values: Any) -> NDArray[Any]:
 
 
 def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> bool:
-    """Return whether a part depends on a large fraction of the graph, as it does after a shuffle.
+    """Return whether one partition needs much of the task graph, as it does after a shuffle.
 
-    A single worker could not recompute such a part on its own.
+    A single worker could not recompute such a partition on its own. ``grids`` holds the delayed
+    chunks or partitions of each input, and only the first of each input is checked.
     """
     parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
     max_tasks = len(graph) / _FEW_PARTS
@@ -112,11 +113,15 @@ def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> boo
 
 
 def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:
-    """Return the size of a collection in bytes, or tasks that each estimate it from one part."""
+    """Return a list of estimates of a dask collection's total size in bytes.
+
+    For a dense array of known shape, the list holds the exact size. Otherwise it holds up to three
+    tasks, each of which extrapolates from one of the chunks or partitions in ``parts``.
+    """
     is_dense = type(values._meta) is np.ndarray and values.dtype != object
     if is_dense and not np.isnan(values.nbytes):
         return [values.nbytes]
-    # Several parts are measured because some of them may be empty.
+    # The first, middle and last chunk are measured, because any one chunk may be empty.
     indices = sorted({0, parts.size // 2, parts.size - 1})
     return [delayed(_measure_nbytes)(parts.flat[index], parts.size) for index in indices]
 
@@ -126,7 +131,7 @@ def _measure_nbytes(part: Any, n_parts: int) -> int:
 
 
 def _assemble(like: Any, parts: NDArray[Any]) -> Any:
-    """Assemble cached parts into a dask array or DataFrame with the structure of ``like``."""
+    """Join cached chunks or partitions into a dask array or DataFrame structured as ``like``."""
     if is_dask_frame(like):
         import dask.dataframe as dd
 
@@ -162,7 +167,7 @@ def _temporary_prefix(client: Any) -> Iterator[Path]:
 
 
 def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path) -> list[Delayed]:
-    """Write parts to temporary files, and return the tasks that read them."""
+    """Write each chunk or partition to a temporary file, and return one read task per file."""
     files = [
         _PartFile(Path(f"{name}-{number}"), GraphLoader(graph, (part.key,)))
         for number, part in enumerate(parts)
@@ -173,9 +178,9 @@ def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], name: Path)
 
 
 class _PartFile:
-    """One chunk or partition, cached in a temporary file.
+    """One chunk or partition of the data (a "part"), cached in a temporary file.
 
-    A machine that does not have the file recomputes the part.
+    A machine that does not have the file recomputes the part from the original graph.
     """
 
     def __init__(self, name: Path, compute: GraphLoader) -> None:
@@ -186,7 +191,7 @@ class _PartFile:
         return _PartFile, (self.name, self._compute.culled())
 
     def read(self) -> Any:
-        """Load the part from the file of any worker on this machine, or else recompute it."""
+        """Load the cached data from any worker's file on this machine, or else recompute it."""
         own = worker_folder() / self.name
         others = () if own == self.name else own.parent.parent.glob(f"*/{self.name}")
         for path in chain([own], others):
@@ -240,7 +245,10 @@ class ResultStore:
         return self._location.at(f"fit-{tokenize(self._data_tokens, _checkpoint_key(fit))}")
 
     def read(self, fit: Sequence[Any]) -> Any:
-        """Return the stored result of a fit, or None. ``fit`` lists all that determines it."""
+        """Return the stored result of a fit, or None if there is no valid one.
+
+        ``fit`` identifies the fit by its estimator, parameters, scorer and train/test indices.
+        """
         try:
             arrays, attributes = load_arrays(self._get_location(fit))
         except (StoreFormatError, CorruptChunkError):
@@ -257,8 +265,8 @@ def _checkpoint_key(value: Any) -> Any:
     """Prepare a value for hashing, so that its hash is the same in every process.
 
     Classes and unfitted estimators are replaced by their class names, and scorers by their
-    attributes. No parameters are lost, because the description of a fit lists them separately.
-    Functions are left alone, since Dask hashes them by their code.
+    attributes. An estimator's parameters still affect the hash, because `_Fit.describe` lists them
+    as separate items. Functions are left alone, since Dask hashes them by their code.
     """
     if isinstance(value, dict):
         return {name: _checkpoint_key(each) for name, each in value.items()}

@@ -56,11 +56,16 @@ def compare_models(
     Returns
     -------
     DataFrame
-        One row per model, with the metrics of `dask_dml.metrics.evaluate`, their standard errors
-        (for example ``roc_auc`` and ``roc_auc_se``), and the median fit time in seconds, ``fit_s``.
-        ``log_loss_behind`` (``rmse_behind`` for regressors) is the difference from the best model,
-        and its standard error shows whether that difference is significant. This error is usually
-        smaller than the standard errors of the two models, because a hard fold is hard for both.
+        One row per model, with these columns:
+
+        - The metrics of `dask_dml.metrics.evaluate`, such as ``roc_auc``, averaged over the folds.
+        - ``log_loss_behind`` (``rmse_behind`` for regressors): the model's loss minus the best
+          model's loss.
+        - The standard error of each column above, such as ``roc_auc_se``.
+        - ``fit_s``: the median fit time in seconds.
+
+        Use ``log_loss_behind_se`` to judge whether a model is significantly worse than the best.
+        It is usually smaller than ``log_loss_se``, because a hard fold is hard for both models.
         Plot the table with `dask_dml.metrics.plot_comparison`.
 
     Raises
@@ -207,7 +212,12 @@ def _fit_and_evaluate(
 
 
 def _summarise(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
-    """Return the mean of each metric over the folds, with its standard error."""
+    """Build the result table of `compare_models` from ``folds``, a row per model and fold.
+
+    Each model gets the mean and standard error of every metric and of ``<main_metric>_behind``
+    (its difference from the best model), and its median fit time. ``folds`` is modified in place:
+    it gains the ``_behind`` column and loses ``fit_s``.
+    """
     best = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
     behind = folds[main_metric].sub(folds[main_metric].xs(best, level="model"), level="fold")
     folds.insert([*folds].index(main_metric) + 1, f"{main_metric}_behind", behind)

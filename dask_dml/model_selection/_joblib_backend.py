@@ -65,8 +65,9 @@ from dask_dml.model_selection._cache import ResultStore, cache_data
 _N_JOBS = 1000
 # Linear models can be fitted jointly if they differ only in these parameters.
 _PENALTIES = ("C", "alpha", "l1_ratio")
-# Row-wise transformers whose `fit_transform` equals `fit` followed by `transform`. That excludes
-# `TargetEncoder`, and scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
+# `_ROW_WISE` lists the transformers that treat each row independently and whose `fit_transform`
+# equals `fit` followed by `transform`. The second condition rules out `TargetEncoder`, and
+# scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
 _COMMON_PREPROCESSORS = (
     "MinMaxScaler OneHotEncoder OrdinalEncoder PolynomialFeatures QuantileTransformer RobustScaler "
     "SplineTransformer StandardScaler"
@@ -129,7 +130,10 @@ class _Fit:
 
     @property
     def may_share(self) -> bool:
-        """Whether this fit can share work: it needs only a score, from a standard scorer."""
+        """Whether this fit may be run jointly with other fits, or reuse their transformed data.
+
+        The main conditions are a standard scorer, and that the fitted model need not be returned.
+        """
         options = self.options
         is_routed = get_config()["enable_metadata_routing"] and self.last_step
         return (
@@ -138,8 +142,8 @@ class _Fit:
             and options["verbose"] <= 1  # at higher levels, each fit prints its result
             and not has_callbacks(options.get("caller"))
             and "steps" not in self.parameters
-            # With metadata routing, any pipeline step may have requested the metadata, under any
-            # name.
+            # With metadata routing, we cannot tell from a parameter's name which pipeline step
+            # should receive it.
             and not (is_routed and (options["fit_params"] or options["score_params"]))
         )
 
@@ -149,9 +153,9 @@ class _Fit:
         return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
 
     def split_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Split the candidate's parameters into those of the last step and the rest.
+        """Return two dicts: the last step's parameters, without their prefix, and all others.
 
-        If ``names`` are given, the first dict contains only the parameters with these names.
+        If ``names`` are given, the first dict is limited to those names.
         """
         own = {
             name.removeprefix(self.last_step): value
@@ -203,7 +207,7 @@ class SharedPasses(ParallelBackendBase):
     """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
 
     uses_threads = supports_sharedmem = True
-    # Zero leaves the choice of n_jobs to the backend that runs the separate fits.
+    # Zero means that n_jobs was not set, so `_fallback_backend` applies its own default.
     default_n_jobs = 0
 
     def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
@@ -212,7 +216,7 @@ class SharedPasses(ParallelBackendBase):
         self._fallback_backend = active_backend()
         self._waiting: list[_Job] = []
         self._n_jobs: int | None = None
-        # If every fit of the latest batch failed, this is one of them.
+        # If all fits of the latest batch failed, this is the first fit; otherwise it is None.
         self.failed: _Fit | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -319,9 +323,10 @@ def _group_fits(
 def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     """Jointly fit linear models that differ only in their penalties, sharing the data passes.
 
-    Fitting a `StandardScaler` on the training set of each split is equivalent to rescaling the
-    penalties, so all splits can share one scaled copy of the data. Returns None if the models or
-    the splits have to be fitted separately.
+    Returns one `fit_and_score` result per fit, or None if the fits have to run separately.
+
+    The models may follow a `StandardScaler` in a pipeline. X is then scaled only once, because
+    refitting the scaler on each training set is equivalent to rescaling the penalties.
     """
     started_s, first, options = time.perf_counter(), fits[0], fits[0].options
     steps, last = first.build_steps(first.parameters)
@@ -438,7 +443,10 @@ def _split_key(fit: _Fit) -> tuple[int, int]:
 
 
 def _summed_metric(scorer: Any) -> str | None:
-    """Return the name of a standard scorer if its score is a sum over rows."""
+    """Return the scorer's name if its score can be summed over rows, and otherwise None.
+
+    The name is "score" for a scorer that calls the estimator's own `score` method.
+    """
     if is_passthrough_scorer(scorer):
         return "score"
     known = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}

@@ -63,7 +63,11 @@ _GRIDS = ("param_grid", "param_distributions", "parameters")
 def _open_data(
     estimator: Any, X: Any, y: Any, params: Mapping[str, Any], candidates: Any = None
 ) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
-    """Read X, y and the metadata once, and yield them in a form that every candidate accepts."""
+    """Yield X, y and the fit ``params`` in a form that the estimator and all candidates accept.
+
+    Lazy data is read only once. It is cached and stays lazy if they all accept lazy data, and is
+    loaded into memory otherwise.
+    """
     X, y, *metadata = (
         v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
     )
@@ -158,15 +162,15 @@ class _Search:
             store = ResultStore(self.checkpoint, X, y, *params.values())
         backend = SharedPasses(store)
         config = parallel_config(backend=backend)
-        # The backend unregisters itself when the search ends, because the final refit must not use
-        # it.
+        # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
+        # there keeps the final refit from using it.
         backend.__dict__["terminate"] = config.unregister
         try:
             with config:
                 super().fit(X, y, **params)  # type: ignore[misc]
         except ValueError:
-            # scikit-learn's long "all fits failed" message would bury our estimator's advice, so
-            # the original error is raised instead.
+            # If all fits failed, scikit-learn raises a long summary that buries the advice in our
+            # estimator's error message. Rerun one failed fit to raise that original error instead.
             if backend.failed is not None and takes_lazy_data(self.estimator):
                 backend.failed.raise_error()
             raise
@@ -207,10 +211,10 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
     ``l1_ratio``: all candidates and folds share the same passes over the data. The scores match
     those of separate fits to within `tol`. With `return_train_score`, they are fitted one by one.
 
-    The transformers of a pipeline are fitted on the training set of each fold. Scalers, imputers,
-    vectorizers and encoders other than `TargetEncoder` are fitted only once for all candidates that
-    differ only in the last step. With other steps, subclasses or custom scorers, each candidate is
-    fitted separately.
+    The transformers of a pipeline are fitted on the training set of each fold. Candidates that
+    differ only in the last step share the fitted transformers, if these are scalers, imputers,
+    vectorizers or encoders other than `TargetEncoder`. With other transformers, subclasses or
+    custom scorers, each candidate is fitted separately.
 
     If a candidate contains an estimator from another library, lazy data is loaded into this process
     as pandas, NumPy or SciPy objects. To keep the preceding steps lazy, wrap that estimator in
@@ -316,7 +320,7 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
     parameters : dict or list of dicts
         Lists of values, or distributions, as in `RandomizedSearchCV`.
     max_iter : int
-        Ratio between the number of training samples of the last models and that of the first ones.
+        The last step trains on up to `max_iter` times as many samples as the first step.
     aggressiveness : float
         Halving factor: each step keeps ``1 / aggressiveness`` of the candidates, and trains them on
         ``aggressiveness`` times as many samples.
@@ -466,8 +470,8 @@ def cross_val_predict(
 def _open_arguments(
     estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
-    """Apply `_open_data` to the arguments of a cross-validation function, and yield them all."""
-    # The groups go under the empty key, which cannot collide with a metadata name.
+    """Open the data with `_open_data`, and yield all arguments for scikit-learn's function."""
+    # `groups` is opened along with the fit parameters, under the key "", which no parameter uses.
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):
         data = {"X": features, "y": target, "groups": params.pop(""), "params": params}

@@ -1,8 +1,10 @@
 """Train/test splits for every supported data container.
 
-`train_test_split` splits a dask DataFrame lazily, one partition at a time. Only the time or group
-column is read in advance, or the partition lengths for ``shuffle=False``. For other data, and when
-the sizes are given as numbers of rows, scikit-learn splits the row indices.
+`train_test_split` works in one of two ways:
+
+- Dask DataFrames are split lazily, one partition at a time. At most the time column, the group
+  column or (for ``shuffle=False``) the partition lengths are read in advance.
+- For other data, or if a size is given as a number of rows, scikit-learn splits the row indices.
 """
 
 from __future__ import annotations
@@ -137,7 +139,8 @@ def train_test_split(
     n_rows = sized[0].shape[0] if hasattr(sized[0], "shape") else len(sized[0])
     key = None if key is None else _read_column(key, rule, n_rows)
     parts = _split_indices(n_rows, rule, key, sizes, random_state)
-    # Rows of lazy data stay in their chunks, and all other inputs are put in the same order.
+    # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
+    # lazy input. All inputs use this order, so their rows stay aligned.
     ends = np.cumsum(next((own for own in lengths if own is not None), [n_rows]))
     chunked = [_group_by_chunk(part, ends) for part in parts]
     # The divisions are cleared because they may differ between frames from different sources, and
@@ -152,7 +155,7 @@ def train_test_split(
 
 
 def _open(data: Any) -> Any:
-    """Open one input. A dask DataFrame is returned unchanged, even if a transformer produced it."""
+    """Open one input of `train_test_split`. A dask DataFrame is always returned unchanged."""
     if is_dask_frame(data):
         return data
     opened = open_rows(data, argument="arrays", reads_files=True).X
@@ -203,7 +206,10 @@ def _split_indices(
 
 
 def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, list[int]]:
-    """Stable-sort row indices by chunk, and return them with the count for each chunk."""
+    """Return ``rows`` stably sorted by chunk, and the number of those rows in each chunk.
+
+    ``ends`` holds the exclusive end index of each chunk.
+    """
     chunk = np.searchsorted(ends, rows, side="right")
     return rows[np.argsort(chunk, kind="stable")], np.bincount(chunk, minlength=len(ends)).tolist()
 
@@ -236,7 +242,7 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
 
 
 def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
-    """Infer the sort key of a time column, and return it with the column's sortable values."""
+    """Return a function that maps a time column to sortable values, and this column's values."""
     known = column.dropna()
     if known.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
@@ -253,7 +259,10 @@ def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
 
 
 def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
-    """Select rows from the opened array, or from the original if it is a Polars or Arrow table."""
+    """Select ``rows`` from ``array``, which is the opened form of the user's input ``given``.
+
+    A Polars or Arrow table is indexed directly instead, so that the result keeps its type.
+    """
     library = type(given).__module__.partition(".")[0]
     if library in ("polars", "pyarrow"):
         return given[rows] if library == "polars" else given.take(rows)
@@ -308,8 +317,9 @@ def _split_frames(
         to_values = partial(_hash_groups, seed=seed)
         hashes = run([delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False)
         thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
-    # Unless the frames are known to be aligned, each task receives the matching partition of every
-    # frame, to check that their lengths agree. The key column always comes last.
+    # `companions` are passed to every task along with the frame to split. The last one is the
+    # stratify, group or time column, if any. If the frames may be misaligned, all of them are
+    # included, so that the task can check that their partitions have equal lengths.
     companions = given[len(frames) :] if is_aligned else given
     split = _PartitionSplit(rule, to_values, thresholds, seed)
     return [
@@ -329,7 +339,7 @@ def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
     """Hash each row's group label to a number that is consistent across partitions."""
     codes, categories = factorise(column)
     names = pd.Series([*map(category_name, categories.tolist()), None], dtype=object)
-    # Missing values have the code -1, which selects the last name.
+    # Missing labels have the code -1, which selects the hash of the None appended to `names`.
     hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
     return hashes.to_numpy()[codes]
 
@@ -337,9 +347,10 @@ def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
 def _compute_thresholds(
     values: NDArray[Any], fractions: tuple[float, float], argument: str
 ) -> NDArray[Any]:
-    """Return the largest value in the training set, and the largest value below the test set.
+    """Return the thresholds (low, high) that split ``values`` closest to the given fractions.
 
-    Rows with equal values go to the same set, and neither set is empty.
+    Rows with a value <= low form the training set, and rows with a value > high the test set. Equal
+    values therefore stay together, and neither set is empty. ``fractions`` is (test, train).
     """
     distinct, counts = np.unique(values[~pd.isna(values)], return_counts=True)
     if len(distinct) < 2:
@@ -368,9 +379,10 @@ class _PartitionSplit:
     seed: int
 
     def select(self, part: Any, start: int, *companions: Any, is_test: bool) -> Any:
-        """Select the training or the test rows of a partition.
+        """Return the test rows of the partition ``part`` if ``is_test``, else its training rows.
 
-        ``start`` is the offset of its first row when splitting by position, else the partition id.
+        For a split by position, ``start`` is the index of the partition's first row in the whole
+        frame. Otherwise it is the partition number, and only seeds the random generator.
         """
         if any(len(each) != len(part) for each in companions):
             raise DataError(

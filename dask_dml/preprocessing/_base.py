@@ -7,7 +7,7 @@ transformed when it is computed.
 
 To add a transformer:
 
-1. Put it next to its kind, in `_scalers.py`, `_encoders.py` or `_nonlinear.py`. Derive it from
+1. Put it in `_scalers.py`, `_encoders.py` or `_nonlinear.py`, whichever fits. Derive it from
    `NumberTransformer` if it accepts only numbers. `MinMaxScaler` is a short example.
 2. Override `_fit_surrogate` to choose what it learns from: the distinct values, the moments or a
    random sample of rows. Override `_sources` unless it maps each column to one output column.
@@ -149,7 +149,7 @@ def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> 
 class LazyTransformer(SavedWhole, BaseEstimator):
     """Mixin that extends a scikit-learn transformer to larger-than-memory data."""
 
-    # Whether `fit` needs the value counts of each column, and target statistics per value.
+    # Whether `fit` needs each column's value counts, and whether it needs target statistics.
     _needs_counts = False
     _needs_target = False
     # The text columns and decimal separators seen in `fit`, so later CSV files are parsed alike.
@@ -158,7 +158,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if cls.__init__ is not object.__init__:  # skip bases without a scikit-learn parent
+        if cls.__init__ is not object.__init__:  # our own base classes have no `__init__` to wrap
             cls.__init__ = accepts_dask_ml_arguments(cls.__init__)  # type: ignore[method-assign]
 
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
@@ -403,8 +403,8 @@ class LazyTransformer(SavedWhole, BaseEstimator):
     def _sources(self) -> list[int] | None:
         """For each output column, the index of the input column that it is computed from.
 
-        None if the transform is not a column-by-column mapping of values that a surrogate sample
-        can follow; the moments of the output are then unknown.
+        Subclasses use None if a surrogate sample cannot be transformed column by column, as for
+        polynomials or quantiles. The moments of the output are then unknown.
         """
         return [*range(self.n_features_in_)]
 

@@ -226,7 +226,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         for name, dtype in self.dtypes_.items():
             start, stop = stop, stop + max(len(dtype.categories) - self.drop_first, 0)
             one_hot = part.iloc[:, start:stop].to_numpy(bool)
-            # A row that is False everywhere is the dropped first category, or else a missing value.
+            # A row with no True is the first category if `drop_first`, and otherwise missing (-1).
             no_category = np.zeros((len(part), 1), bool)
             codes = np.hstack([no_category, one_hot]).argmax(axis=1) - (not self.drop_first)
             decoded[name] = pd.Categorical.from_codes(codes, dtype=dtype)

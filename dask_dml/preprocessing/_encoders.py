@@ -59,9 +59,10 @@ class Encoder(LazyTransformer):
         return np.result_type(*types) if self.handle_unknown == "error" else object
 
     def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
-        """Return a small table of each column's distinct values, and the indices of X into it.
+        """Return ``(distinct, at)``, where ``distinct`` holds each column's distinct values.
 
-        scikit-learn then only encodes the small table, and the result is expanded by indexing.
+        ``X[i, j]`` equals ``distinct[at[i, j], j]``. scikit-learn then only encodes the small
+        table ``distinct``, and ``at`` expands the result to all rows.
         """
         X = as_pandas(X)
         if not hasattr(X, "iloc"):
@@ -80,7 +81,7 @@ class Encoder(LazyTransformer):
         return self._as_fitted(frame, rows), at
 
     def _as_fitted(self, frame: pd.DataFrame, rows: Any = None) -> pd.DataFrame:
-        """Cast each column to the type seen in `fit`; ``rows`` may select rows per column."""
+        """Cast each column to its type in `fit`; if given, ``rows[j]`` selects rows of column j."""
         columns: dict[Any, Any] = {}
         for j, name in enumerate(frame.columns):
             values = frame.iloc[:, j]

@@ -53,8 +53,8 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
 
     Parameters and attributes are the same as in `sklearn.preprocessing.SplineTransformer`. Dask
     arrays and DataFrames, files and datasets are fitted in one pass and transformed lazily. With
-    ``knots="quantile"``, their inner knots are estimated from a random sample; see `RobustScaler`
-    for the accuracy.
+    ``knots="quantile"``, the inner knots for such input are estimated from a random sample; see
+    `RobustScaler` for the accuracy.
 
     Examples
     --------
@@ -97,7 +97,8 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
 
     _sources = None
 
-    # Metadata routing reads this signature, so it has weights only if scikit-learn's does (1.10).
+    # Metadata routing inspects the signature of `fit`, so accept `sample_weight` only if
+    # scikit-learn's class does (since 1.10).
     if has_fit_parameter(sklearn.preprocessing.QuantileTransformer, "sample_weight"):
 
         def fit(  # type: ignore[override]

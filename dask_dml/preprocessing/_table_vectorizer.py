@@ -62,8 +62,8 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     `fit` inspects each column once and chooses an encoding; `describe` reports each choice and why:
 
     - Numeric columns are standardized. Missing values become 0 and get a missing-value indicator.
-      Highly skewed columns get their logarithm as a second feature, and the first is clipped at
-      five standard deviations. Columns with at most ten distinct values are also one-hot encoded.
+      Highly skewed columns are clipped at five standard deviations, and get their logarithm as a
+      second feature. Columns with at most ten distinct values are also one-hot encoded.
     - String, boolean and categorical columns are one-hot encoded. Rare and unseen categories are
       grouped as "other", and missing values are a category of their own.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
@@ -98,12 +98,15 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
         Whether to model non-linear effects by binning. Each numeric column gets up to 10 bins, and
         each datetime column up to 32 periods, with one feature each, such as "age=[25, 31)".
     on_mismatch : {"warn", "raise"}, default "warn"
-        What `transform` does if a batch does not match the training data: values cannot be parsed,
-        their time zone or unit is in doubt, or a column is empty or has only unseen categories.
-        The last two checks need at least five rows, and more if such values were common in
-        training. "warn" issues one warning per batch. "raise" makes an extra pass over lazy data,
-        so that it raises before anything is predicted. If the training data also had unparsable
-        values in a column, such values still only cause a warning.
+        What `transform` does if a batch does not match the training data. Mismatches are:
+
+        - Values that cannot be parsed, or whose time zone or unit is in doubt.
+        - A column that is empty or has only unseen categories. This check needs at least five rows,
+          and more if missing values or rare categories were common in training.
+
+        "warn" issues one warning per batch. "raise" makes an extra pass over lazy data, so that it
+        raises before anything is predicted. Unparsable values only cause a warning, even with
+        "raise", if the column also had some in training.
 
     Attributes
     ----------
@@ -115,8 +118,8 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     Notes
     -----
     Fitting takes one pass over the data, partition by partition. Counts are exact, and so are the
-    means and ranges of numeric and datetime columns. For numbers and datetimes stored as text they
-    are estimated from a random sample of 4,096 to 65,536 rows, as are skewness and log transforms.
+    means and ranges of numeric and datetime columns. Skewness, log transforms and the statistics of
+    numbers and datetimes stored as text are estimated from a random sample of 4,096 to 65,536 rows.
 
     Interactions are selected on the same sample. A pair must predict validation rows better than
     the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
@@ -386,7 +389,8 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     def _state(self) -> dict[str, Any]:
         state = super()._state()
         if "_encoder" in state:
-            # The choices contain the encoders. `unread` is omitted because it quotes training data.
+            # `_encoder` is rebuilt from the choices and pairs on load. `unread` is cleared because
+            # it quotes training data.
             state["_choices"] = [replace(each, unread="") for each in self._choices]
             state["_pairs"] = state.pop("_encoder").pairs
         return state
@@ -432,7 +436,7 @@ def _as_rows(X: Any) -> Any:
     if type(X) is dict and not any(map(np.ndim, X.values())):
         return {str(name): [value] for name, value in X.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
-    if is_polars and len(X) <= FEW_ROWS:  # converting them to pandas takes a millisecond
+    if is_polars and len(X) <= FEW_ROWS:  # converting to pandas would add a millisecond
         return X.to_dict(as_series=False)
     return _as_table(X)
 

@@ -96,10 +96,11 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         self._set_encodings(X, None, 1)
 
     def _sums_by_category(self, X: SurrogateSample) -> list[pd.DataFrame]:
-        """Return each column's target statistics, with the ``category`` code (-1 if uncounted).
+        """Return each column's target statistics, with the columns ``category`` and ``is_known``.
 
-        Values outside user-specified ``categories`` are encoded as the mean. Their code is -1 since
-        scikit-learn 1.10; in earlier versions they are counted in the first category.
+        ``category`` is the index into ``categories_``, or -1 if the value was too rare to count.
+        ``is_known`` is False for values outside user-specified ``categories``. Such values have the
+        index -1 since scikit-learn 1.10; earlier versions count them in the first category.
         """
         codes, is_known = self._transform(X.counted, **_OPTIONS)
         return [
@@ -142,7 +143,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         """
         moments, size = get_moments(sums), n_categories + 1
         overall = moments.pool(np.zeros_like(at), 1)
-        # The extra last entry collects the uncounted categories (-1).
+        # `at % size` sends categories that were too rare to count (-1) to an extra last entry.
         pooled = moments.pool(at % size, size)
         n, average = pooled.weight, float(overall.mean[0])
         with np.errstate(invalid="ignore", divide="ignore"):
@@ -200,7 +201,10 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _cross_fit_surrogate(
         self, X: SurrogateSample, encoders: Sequence[TargetEncoder]
     ) -> SurrogateSample:
-        """Return the surrogate sample of the cross-fitted output: a value per category and fold."""
+        """Return the surrogate sample of the output of `fit_transform`.
+
+        Each fold has its own encoder, so an output column has one value per category and fold.
+        """
         by_category, columns = self._sums_by_category(X), []
         for k, j in enumerate(self._sources):
             # Samples with an unknown category are encoded as the target mean.
@@ -232,9 +236,10 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
 
 def _with_groups(table: FrameEncoding, y: Any) -> Any:
-    """Return the table's DataFrame with an extra column that holds each row's random group.
+    """Return ``table.frame`` plus the column `GROUP_COLUMN`, which determines each row's fold.
 
-    The groups are the same as when the table was summarised.
+    The column holds a random number below `N_GROUPS`, and the fold is that number modulo the number
+    of folds. `group_rows` is deterministic, so each row gets the same number as during fitting.
     """
     import dask.dataframe as dd
 

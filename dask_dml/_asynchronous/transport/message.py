@@ -74,7 +74,8 @@ def encode_in_pieces(message: Message) -> list[Any]:
             raise MessageError(
                 f"array {name!r} of message {message.kind!r} has {array.dtype}, expected numbers"
             )
-    # Messages are flat and frequent, so their values skip the codec's recursive walk.
+    # Messages are frequent and their values hold no arrays, so `serialization.encode`, which walks
+    # nested values, is skipped.
     return pack((message.kind, dict(message.values)), arrays)
 
 

@@ -32,8 +32,8 @@ logger = logging.getLogger(__name__)
 
 # A client that has not completed the handshake within this many seconds is disconnected.
 _HANDSHAKE_S = 5.0
-# Read size for a datagram or a handshake. It is large enough to consume whatever an unknown client
-# sends first, because closing a socket with unread data causes an error at the other end.
+# Read size for a datagram or a handshake. It is large so that even an unknown client's first
+# message is read in full: closing a socket with unread data causes an error at the other end.
 _READ_BYTES = 65_536
 # Delay before accepting connections again after running out of file descriptors, in seconds.
 _PAUSE_S = 0.1

@@ -50,7 +50,7 @@ class Features:
             return cls(result, unchanged, result._meta)
         table, converter = rows.encoding, rows.encoding.converter
         meta: Any = np.empty((0, len(table.columns)), table.dtype)
-        if is_dask_frame(result):  # `set_output` requested a DataFrame, so codes are densified too
+        if is_dask_frame(result):  # `set_output` asked for a DataFrame, so blocks must be dense
             converter = compose_converters(converter, as_dense)
         elif table.has_codes:
             function = (
@@ -134,14 +134,16 @@ def join_features(
 ) -> Any:
     """Lazily stack the outputs of the branches, reading their input ``table`` only once.
 
-    ``layout`` is "sparse", "codes" or "dense". Returns `EncodedRows`, or a Dask DataFrame if the
+    ``layout`` is the type of the stacked blocks: "sparse" (CSR matrices), "codes"
+    (`CategoricalBlock`) or "dense" (arrays). Returns `EncodedRows`, or a Dask DataFrame if the
     layout is dense and some features are not numeric.
     """
     import dask.dataframe as dd
 
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
-        # The partitioning of a cross-fitted branch is already frozen, and the others must match it.
+        # A `TargetEncoder` branch has fixed its partitions to assign folds, so Dask's optimizer
+        # must not repartition the other branches either.
         frames = freeze_frames(*frames)
     joined = dd.map_partitions(
         _join_partitions,
@@ -177,7 +179,8 @@ def join_features(
         table,
         frame=joined,
         converter=bind_converter(partial(_as_block, columns, stack, meta.dtype), converters),
-        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,  # as in memory
+        # Sparse output has no column names, just as for in-memory input.
+        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
         dtype=meta.dtype,
         row_nbytes=row_nbytes,
         surrogate=SurrogateSample.side_by_side(surrogates, names, meta.dtype)

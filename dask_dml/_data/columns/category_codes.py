@@ -51,8 +51,9 @@ def as_table(
 ) -> pd.DataFrame:
     """Convert a block to a DataFrame, with one categorical column per group of one-hot features.
 
-    One-hot features are named "title=category", and the title becomes the column's name. Without
-    ``titles``, it is the text before the first equals sign.
+    ``names`` are the block's feature names, with one-hot features named "title=category".
+    ``titles`` gives the title of each group, which becomes the name of its column. By default,
+    the title is the text before the first equals sign.
     """
     table = pd.DataFrame(block.numbers, columns=[*names[: block.numbers.shape[1]]])
     for j, (start, size) in enumerate(zip(block.offsets, block.sizes, strict=True)):
@@ -89,7 +90,8 @@ def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
 class FrameCategories:
     """The category names of a DataFrame's categorical columns, keyed by column position.
 
-    A category is encoded as its index in the list. Missing and unseen categories become NaN.
+    The code of a category is its index in ``names[column]``. Missing values and unseen categories
+    become NaN.
     """
 
     names: Mapping[int, Sequence[str]]
@@ -98,7 +100,7 @@ class FrameCategories:
     def learn(cls, X: Any, is_category: NDArray[np.bool_] | None) -> Self:
         """Collect the categories of the categorical columns that are not already numeric.
 
-        Unknown categories of a Dask DataFrame are computed. Raises DataError if a column that is
+        A Dask DataFrame is read if its categories are unknown. Raises DataError if a column that is
         not marked as categorical contains text.
         """
         if not (is_dask_frame(X) or is_frame(X)):

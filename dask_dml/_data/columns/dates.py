@@ -1,9 +1,10 @@
 """Which calendar features a training period can identify, and how they are extrapolated.
 
-A running count of days is nearly collinear with the one-hot year and month. Its slope is then
-identified only by variation within months, and the one-hot coefficients offset it, so predictions
-jump in an unseen year or month. The count is therefore split into the year and the day of the
-month. These span the same models, but extrapolate only effects that were seen in training.
+A running count of days is nearly collinear with the one-hot year and month. Its slope would be
+estimated only from variation within months, while the one-hot coefficients cancel that slope
+between months. Predictions would then jump in an unseen year or month. The count is therefore
+replaced by two numeric features, the year and the day of the month. They fit the training data
+equally well, but extrapolate only effects that were seen in training.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ Times: TypeAlias = NDArray[np.datetime64]
 YEAR_DAYS = 365.25
 # Names of the numeric (not one-hot) calendar features.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
-# The shortest training period, in calendar days, from which the effect of each date part is
-# extrapolated. The day of the month needs two cycles, since within one it looks like a trend.
+# For each date part, the number of calendar days of training data needed to extrapolate its effect.
+# The day of the month needs two months, since within one month its effect looks like a trend.
 _CYCLE_DAYS = {"hour": 2, "weekday": 7, DAY_OF_MONTH: 59, "month": 364}
 # Separating a trend from seasonality takes two whole years.
 _TREND_DAYS = 2 * _CYCLE_DAYS["month"]
@@ -80,10 +81,10 @@ class TrainingPeriod:
         return self.n_days >= _CYCLE_DAYS[part]
 
     def counterparts(self, days: Days) -> Days:
-        """Map each time to its counterpart in the training period.
+        """Map each time to a comparable time within the training period.
 
-        A time outside the period maps to the same date in the nearest training year, or to NaN if
-        the period is shorter than a year.
+        Times within ``margin`` days of the period are clipped to it. Other times map to the same
+        date in the nearest training year, or to NaN if the period is shorter than a year.
         """
         nearest = np.clip(days, self.first, self.last)
         beyond = days - nearest
@@ -96,7 +97,11 @@ class TrainingPeriod:
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
-        """Choose the numeric features, given the date parts that vary in the training data."""
+        """Choose the numeric features among `DAYS`, `TREND` and `DAY_OF_MONTH`.
+
+        ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
+        the column is also split into time bins.
+        """
         if not self.repeats("month" if has_periods else DAY_OF_MONTH):
             return [DAYS]
         return [TREND] * (self.n_days >= _TREND_DAYS) + [DAY_OF_MONTH] * (DAY_OF_MONTH in varying)

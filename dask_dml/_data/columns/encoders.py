@@ -1,8 +1,10 @@
 """Encoders, each of which turns one column of a table into numeric features, codes, or both.
 
-An encoder is a dataclass of plain values. Its ``numbers`` are the names of its numeric features.
-Its ``groups`` hold, for each column of category codes, the names of the one-hot features that the
-codes represent. ``expected`` describes valid input for use in messages, as in "numbers like 4.50".
+An encoder is a dataclass of plain values, with these attributes:
+
+- ``numbers``: the names of its numeric features.
+- ``groups``: for each column of category codes, the names of the one-hot features it represents.
+- ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
 
 ``encode(values, numbers, codes)`` writes into the encoder's columns of ``numbers`` (initially 0)
 and ``codes`` (initially `NO_CATEGORY`). It returns a mask of the rows whose value is missing,
@@ -92,11 +94,12 @@ def name_bins(label: str, edges: Sequence[str]) -> list[str]:
 class NumberEncoder:
     """Standardizes a numeric column and imputes missing values with 0, the mean.
 
-    With ``logarithm``, the log-transformed value is a second feature and the first is clipped. With
-    ``has_missing``, a one-hot feature marks missing values. A column with few distinct values also
-    gets a one-hot feature for each of its ``categories``; other columns may get one for each bin
-    between ``edges``. ``form`` is the format used to parse text. If ``is_plain`` is set, values
-    pass through unscaled and missing ones are NaN.
+    - ``logarithm``: adds the log-transformed value as a second feature, and clips the first.
+    - ``has_missing``: adds a one-hot feature that marks missing values.
+    - ``categories``: the values that get a one-hot feature, if the column has few distinct values.
+    - ``form``: the format used to parse text.
+    - ``is_plain``: passes values through unscaled, with NaN for missing ones.
+    - ``edges``: the edges of the bins that get a one-hot feature, if there are no ``categories``.
     """
 
     column: str
@@ -126,12 +129,15 @@ class NumberEncoder:
 
     @property
     def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """The label of each column of codes, and the lowest value of each code in that column."""
+        """``[(column, lowest)]``, where ``lowest`` names each category or each bin's lower edge."""
         return [(self.column, [*map(category_name, self.categories or [-np.inf, *self.edges])])]
 
     @cached_property
     def _codes(self) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
-        """The sorted categories, as both float64 and rounded to float32, and the code of each."""
+        """A lookup table: the sorted values that match a category, and the code of each value.
+
+        A non-integer category is also listed rounded to float32, so that float32 input matches it.
+        """
         single = {float(np.float32(x)): code for code, x in enumerate(self.categories) if x % 1.0}
         codes = single | {x: code for code, x in enumerate(self.categories)}
         known = sorted(codes)
@@ -176,9 +182,9 @@ class NumberEncoder:
 class CategoryEncoder:
     """Encodes categories as codes, plus "other" and "missing" if the training data had such rows.
 
-    Unseen categories map to "other". So do missing values if the training data had none. If
-    ``is_dense`` is set, the output is a dense one-hot encoding instead, with NaN in the rows that
-    have no category.
+    Unseen categories map to "other". Missing values also map to "other" if there is no "missing"
+    category. If ``is_dense`` is set, the output is a dense one-hot encoding instead of codes, with
+    NaN in the rows that have no category.
     """
 
     column: str
@@ -205,7 +211,7 @@ class CategoryEncoder:
 
     @cached_property
     def _codes_by_spelling(self) -> dict[str, int]:
-        """The code of each accepted spelling, such as 1067 for "01067" or "" for missing."""
+        """The code of each accepted spelling; for example, "1067" matches the category "01067"."""
         plain = [plain_name(name) for name in self.categories]
         counts = Counter(plain)
         of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
@@ -241,16 +247,19 @@ class Interval:
 
 @dataclass(frozen=True)
 class TimeEncoder:
-    """Encodes a datetime column as one-hot date parts and numeric ``slopes``; see `dates`.
+    """Encodes a datetime column as one-hot date parts and numeric features; see `dates`.
 
-    ``parts`` lists the years, months, weekdays and hours that get a one-hot feature. ``periods``
-    optionally adds a feature for each of several equally long time bins, and holds their start in
-    days after ``first``. ``form`` is the format used to parse text. ``center`` and ``scale`` are
-    the mean and standard deviation of the times, in days.
-
-    Outside the ``training`` period, only features that can be extrapolated are set; if ``training``
-    is None, all are. If ``is_plain`` is set, date parts are numeric features, days are not scaled,
-    and missing times are NaN.
+    - ``first``: the earliest training date.
+    - ``center``, ``scale``: the mean and standard deviation of the times, in days.
+    - ``parts``: the years, months, weekdays and hours that get a one-hot feature.
+    - ``form``: the format used to parse text.
+    - ``is_plain``: makes date parts numeric features, days unscaled, and missing times NaN.
+    - ``periods``: the starts of equally long time bins, in days after ``first``. Each bin gets a
+      one-hot feature.
+    - ``slopes``: the numeric features, chosen from `DAYS`, `TREND` and `DAY_OF_MONTH`.
+    - ``training``: the training period. Times outside it get only the features that can be
+      extrapolated. If it is None, all times get all features.
+    - ``interval``: adds a feature for the number of days since the time in another column.
     """
 
     column: str
@@ -290,7 +299,7 @@ class TimeEncoder:
 
     @property
     def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """The label of each column of codes, and the names of its codes in order."""
+        """(label, values) for each date part, followed by (column, start dates) for ``periods``."""
         orders = [
             (
                 f"{self.column}: {part}",
@@ -328,8 +337,8 @@ class TimeEncoder:
             if slope == DAYS:
                 scaled = (inside - self.center) / self.scale
             elif slope == TREND:
-                # Regularization splits the trend between this feature and the one-hot years. With
-                # a standard deviation of 2, this feature gets about 90 % of it.
+                # Regularization splits the trend between this feature and the one-hot years.
+                # Scaled to a standard deviation of 2, this feature carries about 90 % of the trend.
                 years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
                 scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
             else:

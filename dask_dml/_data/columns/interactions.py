@@ -26,12 +26,12 @@ _MAX_PAIRS, _MAX_COLUMNS = 20, 40
 # Ordered categories are merged into 3 or 8 bins, whichever scores better for the pair. Of unordered
 # categories, only the `_MAX_CATEGORIES` most frequent are kept.
 _BIN_COUNTS, _MAX_CATEGORIES = (3, 8), 50
-# A numeric target with more distinct values than this is treated as continuous. For any other
-# target, only this many of the most frequent classes are used.
+# A numeric target with more distinct values than this is treated as continuous. Any other target is
+# treated as classes, of which only the `_MAX_CLASSES` most frequent are used.
 _MAX_CLASSES = 10
 # Number of backfitting passes over the columns when the additive model is fitted.
 _ROUNDS = 10
-# The sample is cut into this many contiguous blocks, which alternate between the two halves.
+# The sample is split in half by cutting it into this many contiguous blocks and alternating them.
 _BLOCKS = 20
 # Strength of the L2 penalty on the effects of categories and of their combinations.
 _PENALTY = 2.0
@@ -60,7 +60,7 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
             shape = len(sides[i][k].names) + 1, len(sides[j][k].names) + 1
             cells = coarse[i][k] * shape[1] + coarse[j][k]
             candidates.append((_compute_gain(cells, math.prod(shape), halves, fits), i, j, k))
-    # A pair's gain must exceed what the best of this many candidates would reach by chance.
+    # A pair's gain must exceed the best gain expected by chance, which is about log(n_candidates).
     min_gain, selected = math.log(max(len(candidates), 1)), dict[tuple[int, int], Pair]()
     for gain, i, j, k in sorted(candidates, reverse=True):
         if gain <= min_gain or len(selected) == _MAX_PAIRS:
@@ -128,7 +128,11 @@ def _merge_categories(
 
 
 def _split_target(target: pd.Index) -> list[tuple[Array, bool]]:
-    """Return (y, is_class) pairs: the standardized target, or a one-vs-rest target per class."""
+    """Return the targets to fit, as (y, is_class) pairs.
+
+    A continuous target gives one pair with the standardized target. A class target gives a 0/1
+    indicator for each of the most frequent classes, or a single indicator if it is binary.
+    """
     codes, values = pd.factorize(target)
     if target.dtype.kind in "iuf" and len(values) > _MAX_CLASSES:
         y = target.to_numpy(np.float64)
@@ -166,7 +170,11 @@ def _compute_gain(
     halves: NDArray[np.int_],
     fits: Sequence[tuple[Array, Array, Array]],
 ) -> float:
-    """Return the loss reduction when cell effects fitted on each half are applied to the other."""
+    """Return the cross-validated loss reduction from adding an interaction to the additive model.
+
+    ``cells`` holds each row's combination of categories, and ``halves`` its half (0 or 1). One
+    effect per combination is fitted on each half and evaluated on the other half.
+    """
     at, gain = cells + n_cells * halves, 0.0
     for residuals, hessians, _ in fits:
         sums, weights = (

@@ -31,7 +31,7 @@ MISSING_MARKS = frozenset((
 ))  # fmt: skip
 TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
 BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
-# Units that may accompany a number. With any other letters it is an identifier, like seat "12A".
+# Units that may accompany a number. A value with other letters is an identifier, like seat "12A".
 UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR", "kg", "km"}
 # At most this many distinct patterns are counted per column; free text exceeds the limit.
 _MAX_PATTERNS = 1_000
@@ -113,10 +113,11 @@ DURATION = NumberFormat("", "duration")
 class TextSummary:
     """The patterns that occur in a text column; ``+`` merges in the summary of later rows.
 
-    ``patterns`` counts the rows per pattern (stripped of surrounding whitespace), and ``examples``
-    holds one value for each. ``n_uncounted`` is the number of rows whose pattern was too rare to be
-    kept. For each datetime format, such as "%d.%m.%Y" or "ISO8601", ``times`` counts the rows that
-    it parses, and ``ends`` holds the earliest and latest of them as (microseconds, text).
+    - ``patterns``: the number of rows per pattern, with surrounding whitespace stripped.
+    - ``examples``: one value for each pattern.
+    - ``n_uncounted``: the number of rows whose pattern was too rare to be kept.
+    - ``times``: the number of rows that each datetime format, such as "%d.%m.%Y", parses.
+    - ``ends``: the earliest and latest time in each datetime format, as (microseconds, text).
     """
 
     patterns: Counter[str] = field(default_factory=Counter)
@@ -163,7 +164,7 @@ def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
     # Null values have the code -1, which indexes the extra entry at the end.
     first = np.zeros(len(patterns) + 1, np.intp)
     first[codes[::-1]] = np.arange(len(codes))[::-1]
-    # Free text may have as many patterns as rows.
+    # Keep only the most frequent patterns, since free text may have as many patterns as rows.
     counted = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
     pattern_counts: Counter[str] = Counter()
     examples: dict[str, str] = {}
@@ -223,10 +224,11 @@ def infer_number_format(
 def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     """Guess the number format of a column, or return None unless most values are numbers.
 
-    Identifiers such as "01067" are not numbers. If every point and comma is followed by three
-    digits, commas are taken as thousands separators, and so are points if some numbers have none.
-    Ambiguous columns give None: the point in "$1.234" alone could be either kind of separator, and
-    "1,2" could be a list of two answers.
+    - Identifiers such as "01067" are not numbers.
+    - If every comma is followed by three digits, commas are thousands separators.
+    - The same holds for points, but only if the column also has numbers without a point.
+    - Ambiguous columns give None. The point in "$1.234" alone could be either kind of separator,
+      and "1,2" could be a list of two answers.
     """
     if 2 * sum(n for p, n in summary.patterns.items() if _DURATION.fullmatch(p)) > summary.n_known:
         return DURATION
@@ -323,7 +325,7 @@ def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[n
 
 
 def read_number(text: str, form: NumberFormat) -> float:
-    """Parse one string like `read_numbers`, but without its overhead for small inputs."""
+    """Parse one string by the rules of `read_numbers`, avoiding the overhead of Arrow."""
     text = text.strip()
     if form == DURATION and _is_duration(text):
         import pandas as pd

@@ -48,9 +48,9 @@ from dask_dml._data.parse_warnings import (
 from dask_dml._matrix.categorical import coded_row_nbytes
 from dask_dml.errors import DataError
 
-# A column without any usable value is reported if, by the training frequencies, that is less likely
-# than `_UNLIKELY`. Frequencies are floored at `_RAREST`, so a batch of fewer than five rows, such
-# as a single request, is never reported.
+# A column with no usable value in a batch is reported if the probability of that, given the
+# training frequencies of missing values and rare categories, is at most `_UNLIKELY`. Each frequency
+# counts as at least `_RAREST`, so a batch of fewer than five rows is never reported.
 _UNLIKELY, _RAREST = 1e-3, 0.25
 # Each partition reports at most this many distinct invalid values per column.
 _MAX_VALUES = 1_000
@@ -63,10 +63,12 @@ _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 class ColumnSchema:
     """Properties of a column in the training data that its encoder does not record.
 
-    ``missing`` is the fraction of rows without a value, and ``rare`` the fraction whose category
-    has no feature of its own. ``has_unread`` is set if some values could not be parsed, and
-    ``is_guess`` if the decimal separator was guessed. ``has_offset`` and ``is_duration`` are None
-    if they should not be checked.
+    - ``missing``: the fraction of rows without a value.
+    - ``rare``: the fraction of rows whose category has no feature of its own.
+    - ``has_unread``: whether some values went unused, for example because they failed to parse.
+    - ``is_guess``: whether the decimal separator was guessed.
+    - ``has_offset``: whether times had a UTC offset; None skips this check.
+    - ``is_duration``: whether values were durations rather than numbers; None skips this check.
     """
 
     missing: float
@@ -80,7 +82,10 @@ class ColumnSchema:
 def learn_schema(
     choices: Sequence[EncoderChoice], table: TableSummary, notations: Mapping[str, Notation]
 ) -> tuple[list[EncoderChoice], dict[str, ColumnSchema]]:
-    """Return the choices, updated to parse text in the training data's formats, and the schema."""
+    """Return the updated ``choices`` and the schema of each encoded column.
+
+    Encoders without a text format take one from ``notations``, the formats of the training files.
+    """
     adapted, schema = [], {}
     for choice in choices:
         name, encoder = choice.column, choice.encoder
@@ -125,10 +130,11 @@ def _is_time(text: str) -> bool:
 class _Finding(NamedTuple):
     """The anomalies of one column in one partition.
 
-    ``n_unusable`` is the partition's length if no row has a usable value, and otherwise 0.
-    ``n_odd`` is the number of rows with an unparsable value or an unseen category, and ``values``
-    counts the most frequent of those values. ``hint`` is a message about a change of unit or time
-    zone since training, or "".
+    - ``n_unusable``: the partition's length if no row has a usable value, and otherwise 0.
+    - ``n_odd``: the number of rows with an unparsable value or an unseen category.
+    - ``values``: the counts of the most frequent values in those ``n_odd`` rows.
+    - ``expected``: the encoder's description of valid input.
+    - ``hint``: a message about a change of unit or time zone since training, or "".
     """
 
     n_unusable: int
@@ -225,7 +231,10 @@ def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
 
 
 def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
-    """Describe a column without any usable value, unless the training data makes that likely."""
+    """Return a message if no row of a column has a usable value, and otherwise "".
+
+    The result is also "" if such a batch is plausible by chance, given the training frequencies.
+    """
     if sum(each.n_unusable for each in findings) < n_rows:
         return ""
     n_unseen = 0 if findings[0].expected else sum(each.n_odd for each in findings)
@@ -270,7 +279,10 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
 
 
 def _representatives(values: Column, has_text: bool = False) -> list[Any]:
-    """Return values that cover every type in a column; with ``has_text``, include text patterns."""
+    """Return at least one non-missing value of each Python type in a column.
+
+    A Series of strings gives its patterns (see `parse_text`) if ``has_text``, and otherwise [].
+    """
     if not isinstance(values, list):
         column = plain_column(values)
         if column.dtype.kind in "biufmM":
@@ -292,7 +304,11 @@ def _has_bare_numbers(values: Column) -> bool:
 def reconcile(
     table: Any, notations: Mapping[str, Notation], encoder: TableEncoder, check: BatchCheck
 ) -> tuple[Any, BatchCheck]:
-    """Correct the formats that `read_frame` guessed to match training, and record mismatches."""
+    """Correct the columns that `read_frame` parsed in a different format than in training.
+
+    Returns the corrected table, and ``check`` with a message in ``misread`` for each column whose
+    decimal separator is in doubt.
+    """
     corrected, misread = {}, {}
     for each in encoder.encoders:
         name, notation = each.column, notations.get(each.column, Notation())

@@ -22,7 +22,8 @@ from dask_dml._matrix.statistics import ColumnStatistics
 
 # A column that averages at least this many words per value is free text rather than categorical.
 _FREE_TEXT_WORDS = 3.0
-# Columns with a larger skewness get a logarithm feature. An exponential distribution has exactly 2.
+# Columns whose absolute skewness exceeds this get a logarithm feature. For comparison, the skewness
+# of an exponential distribution is 2.
 _SKEWNESS = 2.0
 # A numeric column with at most this many distinct values is also one-hot encoded, since its effect
 # is rarely linear. With only two values, one-hot features would add nothing.
@@ -33,7 +34,7 @@ _FEW_TEXTS = 100
 _HASHED_WIDTH = 128
 _SECOND = 1 / 86_400  # in days
 # With ``splines=True``, a numeric column gets at most `_MAX_BINS` bins and a datetime column at
-# most `_MAX_PERIODS` periods. Each needs `_BIN_ROWS_FACTOR` times ``min_frequency`` rows.
+# most `_MAX_PERIODS`. Bins must average at least ``_BIN_ROWS_FACTOR * min_frequency`` rows.
 _MAX_BINS, _MAX_PERIODS, _BIN_ROWS_FACTOR = 10, 32, 10
 # Above this rank correlation, two time columns advance together, like order and delivery dates.
 _MIN_CORRELATION = 0.5
@@ -42,7 +43,8 @@ _MIN_CORRELATION = 0.5
 _MAX_MISSING_INDICATORS = 100
 # A column is dropped if its frequent categories cover less than this fraction of its values.
 _MIN_COVERAGE = 0.05
-# A categorical column also counts as free text if at least this fraction of its values is.
+# A categorical column is reported as free text, or hashed, if its rare values look like free text
+# and make up at least this fraction of its values.
 _FREE_TEXT_FRACTION = 0.2
 
 
@@ -141,8 +143,8 @@ def _describe_unparsed(
 ) -> str | None:
     """Describe the values that fail to parse in a format: "" if none do, None if too many do.
 
-    Failures are tolerated if nearly all rows parse, or if most rows and nearly all distinct values
-    parse.
+    ``n_given`` rows have a value, and ``n_read`` of them parse. Failures are tolerated if nearly
+    all rows parse, or if most rows and nearly all distinct values parse.
     """
     if n_read == 0 or 2 * n_read <= n_given:
         return None
@@ -155,7 +157,8 @@ def _describe_unparsed(
     else:
         is_unread = np.isnat(parse_text.read_times(text, form))
     unread = text.filter(is_unread).to_pylist()
-    # A numeric column with many distinct values has no value counts, so assume that it has many.
+    # Numbers are not counted if they have many distinct values. If the counts do not cover all
+    # parsed rows, assume `_FEW_TEXTS` further distinct values.
     n_distinct = len(names) if column.category_counts.total() >= n_read else _FEW_TEXTS + len(names)
     if n_read < NEARLY_ALL * n_given and len(unread) > (1.0 - NEARLY_ALL) * n_distinct:
         return None
@@ -214,8 +217,8 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
     """Encode a time column that is correlated with another as the interval between the two.
 
     Otherwise the calendar features of the two would be nearly collinear, but have different
-    training periods. The column with the fewest missing values keeps its calendar features; ties go
-    to the column with the shortest period.
+    training periods. The interval starts at the column with the fewest missing values, which keeps
+    all its calendar features. Ties go to the column with the shortest training period.
     """
     by_column = {each.column: each for each in choices}
     times = [
@@ -253,7 +256,7 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
 
 
 def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
-    """Whether two samples of days are rank-correlated; ranks are robust to placeholder dates."""
+    """Whether two time columns are correlated; rank correlation is robust to placeholder dates."""
     both = pd.DataFrame({"first": first, "second": second}).dropna()
     return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _MIN_CORRELATION)
 
@@ -389,7 +392,7 @@ def _choose_categories(
         if n >= options.min_frequency and each not in (OTHER, MISSING)
     ]
     n_other = n_known - sum(counts[each] for each in kept)
-    # Frequent stock phrases such as "none" are short, so only the rare values are tested for words.
+    # Only rare values count towards the words per value, since frequent ones ("none") are short.
     n_rare = n_other - column.n_uncounted
     n_rare_words = column.n_words - sum(counts[each] * len(each.split()) for each in kept)
     has_words = n_rare_words >= _FREE_TEXT_WORDS * max(n_rare, 1)

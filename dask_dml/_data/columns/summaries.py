@@ -44,7 +44,8 @@ from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml.errors import DataError
 
 # The random sample holds about `_SAMPLE_VALUES` values (16 MB), within the row limits below. With
-# 99 % probability, quantiles have a rank error below 2 % at the minimum and 0.5 % at the maximum.
+# 99 % probability, the rank error of a quantile is below 2 % with `_MIN_SAMPLE_ROWS` rows, and
+# below 0.5 % with `_MAX_SAMPLE_ROWS` rows.
 _SAMPLE_VALUES = 2**21
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
 # At most this many categories are counted per column. Models use at most a few thousand.
@@ -83,15 +84,15 @@ class Calendar:
 class ColumnSummary:
     """Summary statistics of one column; ``+`` merges in the summary of later rows.
 
-    ``type`` is the result of `type_of`, or "" if all values are missing. ``numbers`` covers only
-    finite values; infinite ones are counted in ``n_infinite``, not in ``n_missing``. Numbers and
-    datetimes stored as text appear only in ``text``. ``is_id_like`` is set if the values are unique
-    within each partition and, if numeric, are integers.
-
-    ``category_counts`` holds the row count of each category, and is empty for a numeric column with
-    many distinct values. ``n_uncounted`` is the number of rows whose category was too rare to be
-    kept, and ``n_words`` is the total number of words in the counted rows. ``target`` holds target
-    statistics per category, if there is a target; see `dask_dml._data.columns.target_sums`.
+    - ``type``: the result of `type_of`, or "" if all values are missing.
+    - ``n_infinite``: the number of infinite values, which ``n_missing`` does not include.
+    - ``numbers``, ``times``: statistics of the finite numbers and of the datetimes.
+    - ``is_id_like``: whether values are unique within each partition and, if numeric, integers.
+    - ``text``: the patterns of text values, including numbers and datetimes stored as text.
+    - ``category_counts``: rows per category; empty for a numeric column with many distinct values.
+    - ``n_uncounted``: the number of rows whose category was too rare to be kept.
+    - ``n_words``: the total number of words in the rows that ``category_counts`` covers.
+    - ``target``: target statistics per category, or None; see `target_sums`.
     """
 
     type: str = ""
@@ -135,11 +136,13 @@ class ColumnSummary:
 class TableSummary:
     """Column summaries and a random sample of a table; ``+`` merges in the summary of later rows.
 
-    ``partitions`` holds the length of each partition, and ``complete`` its number of rows without
-    missing values. The sample consists of the rows with the smallest random ``ranks``. ``sample``
-    holds each column's values in those rows as floats, datetimes, or strings and None; columns of
-    categorical dtype are not sampled. ``sampled_rows`` holds the same rows unconverted, indexed by
-    their target. It is None if there is no target, or if value counts were requested.
+    - ``partitions``: the length of each partition.
+    - ``complete``: the number of rows without missing values in each partition.
+    - ``ranks``: the random rank of each sampled row. The rows with the smallest ranks are sampled.
+    - ``sample``: each column's values in the sampled rows, as floats, datetimes, or strings and
+      None. Columns of categorical dtype are all NaN.
+    - ``sampled_rows``: the sampled rows unconverted, indexed by their target. It is None if there
+      is no target, or if value counts were requested.
     """
 
     partitions: tuple[int, ...]
@@ -190,7 +193,8 @@ class TableSummary:
         n_in_text = sum(column.text.times[each] for each in {form, ISO})
         if not n_in_text:
             return column.times
-        # Times outside the range are extrapolated, so the range must cover all training rows.
+        # Add the earliest and latest time, which the sample may lack. Otherwise training rows
+        # beyond the sample's range would be treated as outside the training period.
         ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
         values = _join(self.sample[name], np.array(ends, _TEXT))
         times = read_times(_as_series(values), column.zone, form)
@@ -266,11 +270,13 @@ def summarise_frame(
     y: NDArray[Any] | None = None,
     groups: NDArray[np.int64] | None = None,
 ) -> TableSummary:
-    """Summarise one partition, after selecting and ordering ``columns`` if they are given.
+    """Summarise ``frame``, which is partition number ``partition`` of a table.
 
-    The columns in ``counted`` get value counts even if they hold many distinct numbers or
-    datetimes, and the target ``y`` is aggregated by their categories and by ``groups``. If ``y`` is
-    given and ``counted`` is empty, the sampled rows are stored together with their target.
+    - ``counted``: columns that get value counts even if they have many distinct numbers or times.
+    - ``columns``: the columns to summarise, in order. The default is all columns.
+    - ``y``: the target. If ``counted`` is empty, it becomes the index of ``sampled_rows``.
+    - ``groups``: each row's group for cross fitting. If it is given along with ``y``, each column
+      in ``counted`` gets target statistics per category and group.
     """
     release_unused_memory()
     if absent := [name for name in columns or () if name not in frame.columns]:
@@ -331,7 +337,7 @@ def _summarise_column(
         from pyarrow import compute
 
         text = as_text(column.iloc[rows])
-        # Longer text is never parsed, so one character beyond the limit is enough to reject it.
+        # Text over `MAX_TEXT_BYTES` is never parsed, so keep just enough to show it is too long.
         sample = compute.utf8_slice_codeunits(text, 0, parse_text.MAX_TEXT_BYTES + 1)
         return summary, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
     if kind == TIME:

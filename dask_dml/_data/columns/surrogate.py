@@ -1,8 +1,8 @@
 """Surrogate samples: small tables, built from a summary, on which transformers are fitted.
 
 A transformer passes its transformed surrogate sample on to the next pipeline step, which can then
-be fitted without another pass over the data. It does so only if the result is the same as with
-another pass, which holds in three cases:
+be fitted without another pass over the data. The sample is passed on only if the next step would
+learn the same from it as from another pass, which holds in three cases:
 
 - An element-wise function preserves the counts of a column whose distinct values are all known.
 - An affine function, which may also impute missing values, maps the moments and the range exactly.
@@ -32,7 +32,7 @@ class ColumnValues(NamedTuple):
 
     values: NDArray[Any]
     counts: NDArray[np.float64]  # the number of rows that each value represents
-    is_counted: bool
+    is_counted: bool  # whether `values` holds all distinct values of the column
     sample: NDArray[Any]
 
     @classmethod
@@ -49,14 +49,16 @@ class ColumnValues(NamedTuple):
 class SurrogateSample(pd.DataFrame):
     """A small DataFrame that has the same column statistics as a large table.
 
-    The first ``n_sampled`` rows are a random sample of the table's ``n_rows`` rows; ``is_whole`` is
-    set if they are the entire table. The remaining rows hold weighted values for each column, and
-    ``counts`` holds their weights. ``is_counted`` records for each column whether these are all of
-    its distinct values. If value counts were requested (``was_counted``), the other columns hold
-    their most frequent values.
+    The first ``n_sampled`` rows are a random sample of the table's ``n_rows`` rows. The remaining
+    rows hold weighted values that represent each column.
 
-    ``targets`` holds the target statistics of each column, if there is a target. Their ``level`` is
-    the index of a category among the weighted values, or -1 for any other category.
+    - ``is_whole``: whether the random sample is the entire table.
+    - ``counts``: the weight of each weighted value, as a number of rows.
+    - ``is_counted``: for each column, whether the weighted values are all of its distinct values.
+    - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
+      values is represented by its most frequent ones.
+    - ``targets``: the target statistics of each column, if there is a target. Their ``level`` is
+      the index of a category among the weighted values, or -1 for any other category.
     """
 
     _metadata = [  # noqa: RUF012 (pandas defines this attribute)
@@ -121,7 +123,8 @@ class SurrogateSample(pd.DataFrame):
         columns = [_describe(summary, str(name), dtype, was_counted) for name, dtype in types]
         surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
         surrogate.was_counted = was_counted
-        # Samples of non-numeric columns are rebuilt from counts, so their rows do not line up.
+        # Non-numeric columns are sampled from their counts, independently of the other columns, so
+        # only an all-numeric sample can hold the actual rows of the table.
         surrogate.is_whole = surrogate.n_sampled == surrogate.n_rows and all(
             column.values.dtype.kind in "biuf" and not np.isnan(summary.sampled(str(name))).all()
             for name, column in zip(source.columns, columns, strict=True)
@@ -169,7 +172,10 @@ class SurrogateSample(pd.DataFrame):
         return surrogate
 
     def rounded(self) -> SurrogateSample:
-        """Return a copy marked as exact only up to rounding, so that encoders do not use it."""
+        """Return a copy whose values are marked as inexact because of rounding.
+
+        Categorical encoders need the exact distinct values, so they will make their own pass.
+        """
         surrogate = self.copy(deep=False)
         surrogate.is_counted, surrogate.was_counted = self.is_counted & False, False
         return surrogate
@@ -197,11 +203,11 @@ class SurrogateSample(pd.DataFrame):
 
     @property
     def counted(self) -> SurrogateSample:
-        """The weighted values, whose weights are in `counts`."""
+        """The rows after the random sample: each column's values, weighted by `counts`."""
         return self.iloc[len(self) - len(self.counts) :]
 
     def totals(self, column: int) -> pd.Series[float]:
-        """Return the row count of each distinct value of a column, in order with NaN last."""
+        """Return the row count of each distinct value of a column, by value with NaN last."""
         counts = self.selected_counts.iloc[:, column]
         values = pd.Series(self.counted.iloc[:, column].to_numpy())
         return counts.groupby(values, dropna=False).sum()
@@ -221,8 +227,8 @@ class SurrogateSample(pd.DataFrame):
 def make_summariser(table: FrameEncoding, counts: bool) -> Any:
     """Return the per-partition function that `sum_partitions` needs to build a surrogate sample.
 
-    With ``counts``, it also counts distinct values, even numeric ones, and aggregates the target
-    per value.
+    If ``counts`` is set, the function also counts the distinct values of every column, even numeric
+    ones, and aggregates the target per value.
     """
     return bind_converter(partial(_summarise, table.columns, counts), table.converter)
 
@@ -272,7 +278,7 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
         sample = _repeat_by_counts(values, counts, len(sampled_rows))
         if pd.isna(sample).all() and len(known[0]):  # nearly all values are missing
             sample = _repeat_by_counts(*known, len(sampled_rows))
-        if has_numbers:  # follow the ranks of the sampled rows, to preserve correlations
+        if has_numbers:  # order the values like the sampled rows, to preserve correlations
             sample[np.argsort(sampled_rows, kind="stable")] = np.sort(sample)
     else:
         sample[np.nanargmin(sample)] = np.nanmin(values)
@@ -283,8 +289,9 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
 def _match_moments(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return three weighted points with the same mean, variance and range as a column.
 
-    The maximum and a second point match the mean and the variance. The Bhatia-Davis inequality
-    (2000) ensures that the second point is not below the minimum, which is added with weight zero.
+    The points are the maximum, a second point, and the minimum with weight zero. The second point
+    and the weights are chosen to match the mean and variance. By the Bhatia-Davis inequality
+    (2000), the second point is never below the minimum.
     """
     if not numbers.minimum < numbers.mean < numbers.maximum:  # constant, up to rounding error
         return np.array([numbers.maximum, numbers.minimum]), np.array(

@@ -1,9 +1,13 @@
 """Target statistics per category of a column, from which `TargetEncoder` is fitted.
 
-The statistics, called "sums", are a DataFrame with one row per combination of ``level`` (the
-category), ``group`` (a random group of samples) and ``label`` (the class). Each row holds the count
-``n``, the ``mean`` and the ``scatter`` (sum of squared deviations) of the target. ``level`` is NA
-for missing values of the column, and ``label`` is NA if the target is continuous.
+The statistics, called "sums", are a DataFrame with one row per combination of three keys:
+
+- ``level``: the category, or NA for missing values of the column.
+- ``group``: a number below `N_GROUPS`, assigned to each sample at random for cross fitting.
+- ``label``: the class, or NA if the target is continuous.
+
+Each row holds the count ``n``, the ``mean`` and the ``scatter`` (sum of squared deviations) of the
+target.
 """
 
 from __future__ import annotations
@@ -37,10 +41,11 @@ def get_moments(sums: pd.DataFrame) -> Moments:
 
 
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
-    """Assign the rows of partition ``number`` to random groups, stratified by the target.
+    """Assign each row of partition ``number`` at random to one of `N_GROUPS` groups.
 
-    The assignment depends on neither the index nor the row order. The index may be correlated with
-    the categories, and after a shuffle the order may differ each time the partition is computed.
+    The groups are stratified by the target, and later combined into folds for cross fitting. The
+    assignment ignores the index, which may be correlated with the categories. It also ignores the
+    row order, which after a shuffle may differ each time the partition is computed.
     """
     labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
     if len(labels) != len(part):
@@ -48,7 +53,7 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
             f"partition {number} has inconsistent numbers of samples: X has {len(part)}, y has "
             f"{len(labels)}; take both from one frame, or partition them alike"
         )
-    # Rows that tie in this order are identical, so it does not matter which one gets which group.
+    # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
     order = np.lexsort((pd.util.hash_pandas_object(part, index=False).to_numpy(), labels))
     random = np.random.default_rng(number)
     order = order[random.permutation(len(order))]
@@ -59,7 +64,7 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
 
 
 def describe_target(y: NDArray[Any], groups: NDArray[np.int64]) -> pd.DataFrame:
-    """Return a DataFrame with the group, label, n, mean and scatter of each single sample."""
+    """Return target statistics with a row per sample: group, label, n=1, mean=y, scatter=0."""
     refuse_missing(y, "y")
     is_number = y.dtype.kind in "biuf"
     is_continuous = is_number and (np.any(y % 1.0) or len(pd.unique(y)) > MAX_TARGET_CLASSES)
@@ -85,7 +90,7 @@ def sum_by_category(
 
 
 def add_sums(parts: Sequence[pd.DataFrame], counted: Collection[str]) -> pd.DataFrame:
-    """Merge the sums of several partitions, pooling all categories that are not in ``counted``."""
+    """Merge the target statistics of several partitions, pooling categories not in ``counted``."""
     sums = pd.concat(parts, ignore_index=True)
     is_other = sums["level"].notna() & ~sums["level"].isin([*counted])
     sums["level"] = sums["level"].mask(is_other, _OTHERS)

@@ -43,8 +43,8 @@ PART_BYTES = 48 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES, _HEAD_ROWS = 2**20, 100
 _SEPARATORS = (",", ";", "\t", "|")
-# These leading bytes identify encodings that are not ASCII-compatible. The last two patterns, for
-# files without a byte order mark, assume that the first column name starts with a Latin letter.
+# These leading bytes identify encodings that are not ASCII-compatible. The utf-16-le and utf-16-be
+# patterns are for files without a byte order mark, and assume a Latin letter as first character.
 _ENCODING_SIGNATURES = {
     re.compile(rb"\xff\xfe\0\0"): "utf-32",
     re.compile(rb"\xff\xfe|\xfe\xff"): "utf-16",
@@ -62,10 +62,11 @@ _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 class CsvPart:
     """A byte range of a CSV file, along with the file's format and its column names in order.
 
-    The part contains the lines that start between the offsets ``start`` and ``end``, where None
-    means the end of the file. The last name is empty if the rows have a trailing separator. If
-    ``is_seekable`` is False, the file must be read from the beginning. ``note`` is the first line
-    of any preamble before the header.
+    - ``names``: the column names. The last is empty if the rows have a trailing separator.
+    - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
+      ``end`` of None means the end of the file.
+    - ``is_seekable``: False if the file must be read from the beginning.
+    - ``note``: the first line of any preamble before the header.
     """
 
     file: File
@@ -156,8 +157,9 @@ def _plain_lines(text: str) -> bytes:
 def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]]:
     """Return the number of preamble rows, and the first rows starting with the header.
 
-    Preamble rows, such as a title or a blank line, fill only a few cells. The header fills every
-    cell and contains no numbers.
+    Preamble rows, such as a title or a blank line, fill only a few cells. They are skipped only
+    if the next row looks like a header: it fills every cell and has no numbers other than years.
+    ``is_cut`` is True if ``text`` is only the start of the file, so its last row may be incomplete.
     """
     rows: list[list[str]] = []
     with suppress(csv.Error):  # a field may exceed the csv module's size limit
@@ -232,8 +234,8 @@ def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
         return
     start, size, n_bytes = whole.start, PART_BYTES, stream.seek(0, 2)
     while True:
-        # Locate the end of the line first, so that one read suffices. Appending to a buffer this
-        # large would copy it, which takes longer than parsing it.
+        # Locate the end of the line first, so that one read suffices. Appending the rest of the
+        # line to `content` would copy the whole buffer, which takes longer than parsing it.
         end = min(_next_line_start(stream, start + size), n_bytes)
         stream.seek(start)
         content = stream.read(end - start)
@@ -283,7 +285,8 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
     delimiting: list[int] = []
     for at, is_possible in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
         is_inside = len(delimiting) % 2
-        # The second of two adjacent quotes does not open a field, unless the first one closed one.
+        # A quote right after another quote reopens the field only if the earlier quote closed it.
+        # That is the case for an escaped quote, as in "say ""hi""".
         is_pair = content[at - 1] == ord('"') and delimiting[-1:] != [at - 1]
         if is_inside or (is_possible and not is_pair):
             delimiting.append(at)
@@ -338,7 +341,10 @@ def _as_utf8(content: bytes, part: CsvPart) -> bytes:
 
 
 def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> Any:
-    """Parse the columns in ``types`` into an Arrow table, as strings unless they are plain."""
+    """Parse the columns in ``types`` into an Arrow table.
+
+    Arrow converts the columns whose type has ``is_plain`` set. The others are read as strings.
+    """
     pa, parser = arrow(), arrow("csv")
     arrow_types = {"b": pa.bool_(), "i": pa.int64(), "f": pa.float64(), "M": pa.timestamp("us")}
     as_types = {

@@ -62,7 +62,7 @@ _MAY_HOLD_ROWS = re.compile(
 )
 # Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
 _FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
-# A text column triggers a warning if this fraction of its values are numbers or timestamps.
+# A text column triggers a warning if at least this fraction of its values are numbers or dates.
 _MOSTLY = 0.5
 # This matches ranges such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
@@ -228,10 +228,11 @@ def _folders(path: str, root: PurePosixPath) -> dict[str, str]:
 class CsvOptions:
     """Options for parsing CSV files. Options that are None are detected automatically.
 
-    ``categorical`` lists columns of categories or labels, which are never parsed as dates and never
-    trigger a warning. ``as_text`` lists columns that skip type inference. ``known_decimals`` holds
-    the decimal marks seen in training, which resolve ambiguous columns. If ``warns`` is True, a
-    warning lists the columns that are mostly, but not entirely, numeric.
+    - ``categorical``: columns of categories or labels, which are never parsed as dates and never
+      trigger a warning.
+    - ``as_text``: columns that skip type inference.
+    - ``known_decimals``: each column's decimal mark in training, used if its values are ambiguous.
+    - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
     """
 
     sep: str | None = None
@@ -286,9 +287,10 @@ class CsvOptions:
 class ColumnType:
     """The pandas dtype of a column, and how to parse its text.
 
-    ``marks`` are the strings that mark missing values. If ``is_plain`` is True, Arrow can parse the
-    column directly, which is faster. ``notation`` is the formatting that a fitted model should
-    remember.
+    - ``marks``: the strings that mark missing values.
+    - ``number``, ``time``: the format of the column's numbers or timestamps.
+    - ``is_plain``: whether Arrow can parse the column directly, which is faster.
+    - ``notation``: the formatting that a fitted model should remember.
     """
 
     dtype: Any
@@ -310,18 +312,18 @@ VERBATIM = ColumnType("str", frozenset())
 
 
 def keep_verbatim(chosen: ColumnType) -> ColumnType:
-    """Return the type of a passed-through column: text, unless int64 reproduces it exactly."""
+    """Return a type that keeps values as written: text, or int64 if that reproduces them."""
     return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
 
 
 def choose_types(
     columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
 ) -> tuple[dict[str, ColumnType], dict[str, str]]:
-    """Infer the type of each column, and explain why any doubtful columns stay text.
+    """Infer the type of each column, and explain why some columns stay text.
 
     ``are_commas_separators`` is True if the files are comma-separated, which makes decimal commas
-    unlikely. The second dict maps each text column that looks like numbers or timestamps to an
-    explanation and a suggested fix.
+    unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
+    for each column that stays text although it looks like numbers or timestamps.
     """
     missing, categorical = options.missing, options.categorical
     marks, decimals = MISSING_MARKS | missing, options.decimals
@@ -339,7 +341,8 @@ def choose_types(
     for name, summary in columns.items():
         chosen = _choose_type(summary, forms[name], marks, is_english)
         if isinstance(chosen, ColumnType) and not (name in categorical and chosen.kind == "M"):
-            # In a file with decimal commas, larger integers will use points as thousands marks.
+            # If other columns have decimal commas, we assume the same for a column of integers,
+            # so that "1.000" in a later file is read as one thousand.
             usual = "," if has_commas and not are_commas_separators else ""
             notation = _describe_notation(summary, chosen, forms[name], usual)
             types[name] = replace(chosen, notation=notation)
@@ -371,7 +374,11 @@ def _describe_notation(
 def _choose_type(
     summary: TextSummary, form: NumberFormat | None, marks: frozenset[str], is_english: bool
 ) -> ColumnType | str:
-    """Infer the type of a column. For text, return an explanation if it is doubtful, else ""."""
+    """Return the type of a column, or a string if the column stays text.
+
+    The string explains why a column that looks like numbers or dates cannot be parsed. It is empty
+    for ordinary text.
+    """
     known = summary.known
     has_missing = known.total() < summary.patterns.total()
     if not known and not summary.n_uncounted:
@@ -427,7 +434,7 @@ def _explain_text(summary: TextSummary) -> str:
             ~np.isnan(parse_text.read_numbers(column, number, is_strict=True)),
         )
         is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
-        unclear = ""  # the caller specified a different decimal mark
+        unclear = ""  # if all or no values parse, the user chose another decimal mark: no warning
     else:
         return ""
     odd = np.flatnonzero(~is_read).tolist()

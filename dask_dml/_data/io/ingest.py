@@ -124,7 +124,8 @@ def ingest(
         Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
         stored as NaN. Missing targets, ids and weights cannot be kept.
     dtype : {"float32", "float64"}, optional
-        The dtype of the features. Defaults to float32 if all numeric columns are, else float64.
+        The dtype of the features. Defaults to float32 if all numeric columns are float32, and to
+        float64 otherwise.
     format : {"csv", "parquet", "svmlight"}, optional
         The file format. By default it is inferred from the suffix.
     sep, decimal, thousands, encoding, na_values
@@ -461,7 +462,7 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
 def _choose_encoder(
     columns: Mapping[str, ColumnSummary], roles: ColumnRoles, dtype: str | None, label: str
 ) -> tuple[TableEncoder, dict[str, list[Any]]]:
-    """Create the feature encoder, and return it with the categories of each column of codes."""
+    """Return the feature encoder, and the categories of each column in ``roles.categorical``."""
     encoders: list[Encoder] = []
     categories = {}
     for name in roles.features:

@@ -24,10 +24,11 @@ ATTRIBUTE = "dask_dml.notation"
 class Notation:
     """The decimal mark of a numeric column, or the format of a datetime column.
 
-    ``is_guess`` is True if the mark is ambiguous because every point and comma is followed by three
-    digits, as in "250.000". Under the other reading, all values would be ``factor`` times as large;
-    ``factor`` is None if only some of them would. ``has_offset`` is True if the timestamps had a
-    UTC offset and were converted to UTC.
+    - ``is_guess``: whether the decimal mark is ambiguous, because every point and comma is followed
+      by three digits, as in "250.000".
+    - ``factor``: the number by which all values must be multiplied if the guess is wrong, or None
+      if a wrong guess would not change all values alike.
+    - ``has_offset``: whether the timestamps had a UTC offset and were converted to UTC.
     """
 
     decimal: str = ""
@@ -38,13 +39,19 @@ class Notation:
 
 
 def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
-    """Encode notations as ``attrs``. They form one string, since pandas copies attrs constantly."""
+    """Return ``DataFrame.attrs`` that record the notations which differ from the default.
+
+    All notations go into one JSON string, because pandas copies ``attrs`` in most operations.
+    """
     unusual = {name: asdict(each) for name, each in notations.items() if each != Notation()}
     return {ATTRIBUTE: json.dumps(unusual)} if unusual else {}
 
 
 def get_notations(table: Any) -> dict[str, Notation]:
-    """Return the notation of each column that was read, including columns dropped since then."""
+    """Return the recorded notations by column name, including columns dropped since reading.
+
+    A column is left out if the table's sources disagree on its notation.
+    """
     frames = [table]
     if is_dask_frame(table):  # a merge drops `attrs`, so also look at the graph's inputs
         from dask_dml._compat.dask import source_metas

@@ -54,9 +54,10 @@ _ParquetPart: TypeAlias = tuple[File, list[int], int]
 
 
 class OpenedTable(NamedTuple):
-    """Files opened as a Dask DataFrame, plus a reader that passes columns through unchanged.
+    """Files opened as a Dask DataFrame, plus a way to read their values without conversion.
 
-    ``parts`` has one entry per partition, and ``read_verbatim(part, columns)`` reads one of them.
+    ``parts[i]`` locates partition i of ``frame`` in the files. ``read_verbatim(parts[i], columns)``
+    reads columns of that partition in dtypes that preserve the values exactly as they were written.
     """
 
     frame: Any
@@ -115,7 +116,8 @@ def read_frame(
         are not scanned.
     sep, decimal, thousands, encoding : str, optional
         The column separator, decimal mark, thousands separator and encoding of CSV files. By
-        default they are detected: the separator and encoding per file, the others per column.
+        default, ``sep`` and ``encoding`` are detected per file, and ``decimal`` and ``thousands``
+        per column.
     na_values : sequence of str or numbers
         Additional values to treat as missing, in all columns.
     storage_options : dict, optional
@@ -246,7 +248,10 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
 def _scan_csv(
     files: Sequence[File], names: list[str], options: CsvOptions
 ) -> tuple[list[csv_files.CsvPart], dict[str, ColumnType]]:
-    """Scan CSV files to split them into parts and infer column types; warn of doubtful columns."""
+    """Scan CSV files to split them into byte ranges and to infer the types of columns ``names``.
+
+    Warns of columns that stay text although they look like numbers or dates.
+    """
     scan = delayed(csv_files.scan_file, pure=False)
     scans = run([scan(file, options, names) for file in files], is_local=False)
     parts = [part for file_parts, _ in scans for part in file_parts]
@@ -271,10 +276,11 @@ def _scan_csv(
 class _ParquetSchema:
     """The combined schema of a table that is stored in Parquet files.
 
-    ``types`` is a pyarrow.Schema that can hold the values of all files. ``with_nulls`` names the
-    columns that may contain nulls. ``index`` is the name of the column that pandas stored as the
-    index, or the start and step of a RangeIndex. ``attrs`` holds the notation of the CSV files that
-    the data originally came from.
+    - ``types``: a pyarrow.Schema that can hold the values of all files.
+    - ``with_nulls``: the names of the columns that may contain nulls.
+    - ``index``: the name of the column that pandas stored as the index, a dict that describes a
+      RangeIndex, or None.
+    - ``attrs``: the decimal marks and date formats of the CSV files that the data came from.
     """
 
     types: Any

@@ -53,8 +53,9 @@ from dask_dml.errors import DataError, IncompatibleError
 
 # The stored random sample is kept small, because every process that opens it reads all of it.
 _SAMPLE_BYTES = 16_000_000
-# The maximum number of distinct labels in y, and of distinct integers that are recorded as classes.
+# The maximum number of distinct labels in y.
 MAX_LABELS = 10_000
+# The distinct values of an integer y are recorded as classes only if there are at most this many.
 _MAX_INTEGER_CLASSES = 1_000
 
 
@@ -358,7 +359,7 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
 
 
 def _distinct_labels(block: Any, index: int) -> NDArray[Any]:
-    """Return the distinct values in a block of y, truncated to one more than the limit."""
+    """Return up to ``MAX_LABELS + 1`` distinct values of a block of y, enough to detect excess."""
     import pandas as pd
 
     values = np.asarray(block, dtype=object)
@@ -372,7 +373,7 @@ def _distinct_labels(block: Any, index: int) -> NDArray[Any]:
 
 
 def _distinct_integers(values: NDArray[Any]) -> list[int]:
-    """Return the distinct integers in a block of y, truncated to one more than the limit."""
+    """Return the distinct integers in a block of y, but at most ``_MAX_INTEGER_CLASSES + 1``."""
     distinct: list[int] = np.unique(values)[: _MAX_INTEGER_CLASSES + 1].tolist()
     return distinct
 
@@ -540,8 +541,12 @@ def _plan_row_block(
 ) -> list[Any]:
     """Return the tasks that write one row of blocks from `_cut_rows`.
 
-    The tasks return the ``drawn`` rows of X and of the accompanying columns, which go into the
-    random sample, and the distinct integers in y.
+    ``drawn`` holds the positions of the rows that go into the dataset's random sample. The result
+    is a list of three items, which compute to:
+
+    - the drawn rows of each block of X;
+    - the drawn rows of y, sample_weight and ids, by name;
+    - the distinct values of y if they are integers, and otherwise None.
     """
     i, blocks, columns = row_block
     call = partial(delayed, pure=False)

@@ -154,9 +154,10 @@ class OwnedDataset(DatasetView):
 
 
 class TransformedRows(da.Array):
-    """Transformed federated data, tagged so that the next pipeline step keeps it with its parties.
+    """A dask array of transformed federated data that remembers which party owns each row.
 
-    ``joined`` is the `JoinedRows` whose features are this array.
+    ``joined`` is the `JoinedRows` whose features are this array. The next pipeline step uses it to
+    keep each party's rows on that party's workers.
     """
 
     joined: DatasetView

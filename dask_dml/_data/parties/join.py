@@ -45,8 +45,8 @@ HASH_BYTES = 16
 class PartyReader:
     """Reads the data of all parties in this process; subclasses read it on workers.
 
-    ``is_pinned`` is True if the user named the parties, so that only their workers may read the
-    data.
+    ``is_pinned`` is True if the user named the parties with ``owners=``. A party's data may then
+    be read only by that party's workers.
     """
 
     is_pinned: bool
@@ -116,9 +116,10 @@ def join_stores(
 ) -> OwnedDataset:
     """Join the columns of several parties' stores by row id; see `dask_dml.open_dataset`.
 
-    ``stores`` maps party names to stores. Without a ``key``, ids are compared directly rather than
-    as hashes. Without a ``target``, all parties that have a target must agree on its values, and
-    the first of them provides it.
+    - ``stores`` maps party names to stores.
+    - ``key`` is the secret with which ids are hashed. If it is None, ids are compared directly.
+    - ``target`` names the party that provides y. If it is None, all parties that have a y must
+      agree on its values, and the first such party provides it.
     """
     secret = key.encode() if isinstance(key, str) else key
     if secret is not None and not (isinstance(secret, bytes) and 1 <= len(secret) <= 64):
@@ -341,7 +342,7 @@ def read_ids(ids: da.Array, key: bytes | None) -> NDArray[Any]:
 
 
 def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[int]) -> list[str]:
-    """Return a BLAKE2b digest of the values of y in each chunk of the given rows."""
+    """Split ``y[rows]`` into chunks of the sizes ``row_chunks``, and return a digest of each."""
     y = y.compute(scheduler="synchronous")[rows]
     if y.dtype.kind in "biuf":
         y = y.astype(np.float64) + 0.0  # Adding 0.0 turns -0.0 into 0.0, so both hash alike.

@@ -66,7 +66,8 @@ _STAGING_NAME = re.compile(r"\.(.+)\.([0-9a-f]{32})\.partial")
 _ABANDONED_AFTER_S = 7 * 24 * 3600.0
 # Clock adjustments shift the apparent start time of a process, but by less than this tolerance.
 _CLOCK_STEP_S = 600.0
-# The staging copies that this process is writing now, unlike any that it failed to remove earlier.
+# The IDs of the staging copies that this process is writing now. They distinguish those copies from
+# leftovers of its earlier, failed writes, which carry the same PID.
 _WRITING: set[str] = set()
 
 
@@ -150,8 +151,8 @@ def staged_write(
     different ``kind`` ("dataset" or "model") is never replaced.
 
     ``job`` is a JSON description of everything that the written data depends on. If it is given,
-    the staging copy survives a failure, and a later call with the same job resumes it, whether it
-    was partly or completely written.
+    the yielded group (the staging copy) survives a failure. A later call with the same ``job``
+    yields that group again, with all the data that was already written.
 
     Raises StoreExistsError if the destination exists and ``overwrite`` is False, or if it is not a
     Zarr store.
@@ -175,7 +176,7 @@ def staged_write(
             yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
             written = _move_into_place(location, staging.location, overwrite)
         except BaseException:
-            # An error during cleanup would mask the original one, and the next writer cleans up.
+            # An error here would mask the original one. The next writer removes any leftovers.
             with suppress(Exception):
                 if job is None:
                     remove(staging.location)
@@ -260,7 +261,11 @@ def _get_resumable_copy(
 def _move_into_place(
     location: StoreLocation, written: StoreLocation, overwrite: bool
 ) -> StoreLocation:
-    """Rename a staging copy to its destination or, if that exists, move it into the old store."""
+    """Move the staging copy ``written`` to ``location``, and return where the copy now is.
+
+    A local copy is renamed to ``location`` or, if a store exists there, becomes a ``version-...``
+    group inside that store. A copy that already is such a group stays where it is.
+    """
     sibling = None if is_version(written.name) else written.folder
     if sibling is not None:
         assert location.folder is not None

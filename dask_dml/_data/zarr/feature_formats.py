@@ -50,8 +50,8 @@ _REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "
 class Features:
     """The dense format, which is also the base class of the other formats.
 
-    Each block is split into one part per array, and each part is stored as the chunk at the block's
-    position.
+    A format stores the features in one or more Zarr arrays, listed in ``names``. `divide` splits a
+    block into one part per array, and each part is stored as the chunk at the block's position.
     """
 
     dtype: np.dtype[Any]  # type of the values
@@ -87,7 +87,7 @@ class Features:
     def write(
         self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
     ) -> Any:
-        """Write a block, and return the ``rows`` of it that belong to the dataset's sample."""
+        """Write a block, and return ``block[rows]``, its rows in the dataset's random sample."""
         for name, part in zip(self.names, self.divide(block), strict=True):
             write_chunk(arrays[name], block_id, part.astype(arrays[name].dtype, copy=False))
         return block[rows]
@@ -274,7 +274,7 @@ def sparse_nbytes(n_values: int, n_rows: int, dtype: np.dtype[Any]) -> int:
 
 
 class _SparseRows(da.Array):
-    """A dask array of CSR blocks. Dask cannot reduce those, so reductions densify them first."""
+    """A dask array of CSR blocks. Reductions such as `sum` densify the blocks, as Dask requires."""
 
     __slots__ = ()
 

@@ -323,7 +323,7 @@ def _filesystem(store: FsspecStore) -> Any:
 class StoreLocation:
     """The location of a store, which is a local folder or a `RemoteStore`."""
 
-    store: Store  # The root of this object is the root group of the Zarr store.
+    store: Store  # Its keys are relative to the root group of the dataset or model.
 
     @property
     def folder(self) -> Path | None:

@@ -57,15 +57,15 @@ class CopyProgress:
 
 ProgressCallback = Callable[[CopyProgress], object]
 
-# Memory that a task needs in addition to its window, in chunks: compression takes three copies.
+# Besides the chunks that it is filling, a task holds three copies of a chunk during compression.
 _CHUNK_COPIES = 3
 _FREE_MEMORY_FRACTION = 0.5
 # A worker starts spilling at 60 % of its memory limit, and it holds other data as well.
 _WORKER_LIMIT_FRACTION = 0.3
 _ID_BYTES = 64
 _BATCH_PER_THREAD = 4
-# We accept 25 % more chunk reads than the optimum, since larger windows would cost more in memory
-# and idle threads.
+# `plan_windows` accepts up to 25 % more chunk reads than the minimum. Fewer reads would need larger
+# tasks, which take more memory and leave threads idle.
 _MAX_READ_RATIO = 1.25
 
 
@@ -152,10 +152,15 @@ def plan_budget(
 ) -> tuple[int, int]:
     """Return the number of concurrent tasks and the maximum window size in bytes.
 
-    With ``is_local``, this process runs as many tasks as its memory and threads allow. Otherwise
-    the workers run one task per thread. ``memory_bytes`` is the budget for chunks in each copying
-    process; None means half of the free memory, or 30 % of the smallest worker memory limit.
-    ``chunk_bytes`` is the size of the largest chunk. Raises DataError if the budget is too small.
+    A window is the group of target chunks that one task fills.
+
+    - ``is_local``: if True, this process runs as many tasks as its memory and threads allow.
+      Otherwise the workers run one task per thread.
+    - ``memory_bytes``: the budget for chunks in each copying process. None means half of the free
+      memory if ``is_local``, and otherwise 30 % of the smallest worker memory limit.
+    - ``chunk_bytes``: the size of the largest chunk.
+
+    Raises DataError if the budget is too small.
     """
     n_threads = max(worker.n_threads for worker in workers)
     if memory_bytes is None:
@@ -178,7 +183,7 @@ def plan_budget(
 
 
 class Task(NamedTuple):
-    """The copy of one window: a picklable function without arguments, and the bytes it copies."""
+    """The copy of one group of chunks; ``call`` is picklable, and copies ``nbytes`` bytes."""
 
     call: Callable[[], None]
     nbytes: int

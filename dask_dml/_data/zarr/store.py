@@ -73,9 +73,9 @@ def read_store(
 ) -> T:
     """Open a complete store of the given ``kind`` ("dataset" or "model"), and read from it.
 
-    ``read`` receives the arrays by name and the manifest. If the store is replaced during the read,
-    it is called again with the new ones. Raises StoreFormatError if the store is missing, damaged,
-    incomplete, not written by dask_dml, or of another format version or kind.
+    ``read`` receives the arrays by name and the manifest. If it fails because the store was
+    replaced meanwhile, it is called again on the new store. Raises StoreFormatError if the store is
+    missing, damaged, incomplete, not written by dask_dml, or of another format version or kind.
     """
     while True:
         manifest = _open_manifest(location, kind)
@@ -394,7 +394,7 @@ def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = 
 def write_chunk(
     array: ZarrArray, block_id: tuple[int, ...], values: Any, rows: Any = slice(0)
 ) -> NDArray[Any]:
-    """Write one chunk, and return the ``rows`` of it that belong to the dataset's sample.
+    """Write one chunk, and return ``values[rows]``, its rows in the dataset's random sample.
 
     Raises DataError if ``values`` does not have the shape of the chunk, and StoreError if the
     staging copy that contains the array has been removed in the meantime.

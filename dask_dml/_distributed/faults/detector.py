@@ -53,7 +53,8 @@ _MINIMUM_SIGMA_S = 0.1
 # Number of heartbeat intervals used to estimate their mean and variance, about 8 minutes' worth.
 _WINDOW = 1000
 
-# A worker's telemetry: the fraction of its memory limit in use, and its growth per second.
+# A worker's telemetry: the fraction of its memory limit in use, and that fraction's growth per
+# second.
 FEATURES = ("memory_share", "memory_slope")
 HORIZON_S = 30.0
 KILLED_FRACTION = 0.95  # distributed.worker.memory.terminate
@@ -153,8 +154,8 @@ class FailureDetector:
         self._clock = PauseAwareClock(TICK_S)
         self._workers: dict[str, _WorkerHealth] = {}
         self._predicted_s = -math.inf
-        # The last tick at which all workers were silent. This suggests that the scheduler was
-        # cut off, so the time before it is not held against any worker.
+        # The last tick at which all workers were silent, which suggests that the scheduler itself
+        # was cut off. Earlier silence does not count towards `policy.unreachable_s`.
         self._cut_off_s = -math.inf
         self.adapt(policy, interval_s)
 
@@ -299,8 +300,8 @@ class FailureDetector:
     def _check_silence(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Mark the worker as suspect if its probes have failed or it has been silent too long."""
         silence_s = time_s - health.last_sign_s
-        # A starting worker may be silent for seconds, which is fine as long as its nanny sees the
-        # process running. Without a report from a nanny, it is given `policy.unreachable_s`.
+        # A starting worker may be silent for seconds. It is not suspected while its nanny sees the
+        # process running or, if no nanny has reported, for up to `policy.unreachable_s`.
         if self._is_starting(health.address) and (
             health.process in ("running", "swapping")
             or (not health.process and silence_s < self.policy.unreachable_s)
@@ -471,7 +472,10 @@ class MemoryGauge:
         self._fractions: deque[tuple[float, float]] = deque()
 
     def read(self, time_s: float, memory: float, memory_limit: int) -> tuple[float, float]:
-        """Record the memory usage in bytes and return `FEATURES`, which are 0 without a limit."""
+        """Record the memory usage in bytes, and return the fraction in use and its slope.
+
+        The slope is the growth per second. Both values are 0 if the worker has no memory limit.
+        """
         fraction = memory / memory_limit if memory_limit else 0.0
         if self._fractions and fraction < self._fractions[-1][1] - _RELEASED_FRACTION:
             self._fractions.clear()

@@ -52,17 +52,17 @@ class FaultReport:
     event: FaultEvent
     # Keys of the fit tasks that were assigned to the worker, in execution order.
     processing: tuple[Any, ...] = ()
-    # Whether one of these tasks may have caused the loss, since no other cause is known.
+    # Whether a task in `processing` may have killed the worker, since no other cause is known.
     blamed: bool = False
-    threads: int = 1  # how many of these tasks may have been running concurrently
+    threads: int = 1  # how many tasks in `processing` may have been running concurrently
 
 
 class MonitorClient:
     """Registers a fit with the scheduler's fault monitor, and receives the monitor's events.
 
-    If the scheduler rejects the plugin, a `FaultMonitorWarning` is issued and the fit continues
-    unmonitored. It is also issued if a part of the monitor fails later.
-    Workers excluded by ``restriction`` are not watched.
+    A `FaultMonitorWarning` is issued if the scheduler rejects the plugin, in which case the fit
+    continues unmonitored, or if a part of the monitor fails later. Workers excluded by
+    ``restriction`` are not watched.
     """
 
     def __init__(
@@ -79,7 +79,8 @@ class MonitorClient:
         # Workers that get no tasks, because they are suspect or being drained.
         self.unavailable: frozenset[str] = frozenset()
         self.is_watching = False
-        # A failure on many workers has the same effect on each, and one warning is enough.
+        # The effects of monitor failures that were warned about. Many workers may fail in the same
+        # way, and one warning is enough.
         self._warned_effects: set[str] = set()
         if policy.monitor:
             self._open(policy)
@@ -127,7 +128,8 @@ class MonitorClient:
 
     def receive(self, message: Mapping[str, Any]) -> None:
         """Handle an event from the scheduler. This runs in the client's event loop thread."""
-        # The event is stored first, so that a reader who sees a suspect also finds its event.
+        # The report is stored before `unavailable` changes, so that the fit's thread never sees an
+        # unavailable worker without the event that explains it.
         names = {each.name for each in fields(FaultReport)} & message.keys()
         loss = {name: message[name] for name in names}
         self._reports.append(FaultReport(FaultEvent.from_message(message), **loss))
@@ -250,7 +252,7 @@ class FaultLog:
         self._monitor = monitor
         self._run_id = run_id
         self._events: list[FaultEvent] = []
-        # Number of events carried over from earlier rounds, for workers that are not admitted yet.
+        # Number of events about new workers that `take_events` held back in earlier rounds.
         self._n_carried_over = 0
 
     @property

@@ -213,7 +213,7 @@ class Restriction:
 def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
     """Collect the worker restrictions with which lazy arrays were created, for `dask.annotate`.
 
-    Currently active annotations take precedence, so their names are omitted.
+    Annotations that are set by an active `dask.annotate` take precedence, and are left out.
     """
     annotations: dict[str, Any] = {}
     unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()

@@ -198,7 +198,8 @@ async def _read_azure(send: SendRequest, now_s: float) -> Notices:
     path = "/metadata/instance/compute/name?api-version=2020-09-01&format=text"
     if not (machine := _read_token(await send(path, header))):
         return None
-    # The events cover all machines in the same set, and the first response may take minutes.
+    # The response lists the events of other VMs in the same availability or scale set too. The
+    # first response may take minutes.
     path = "/metadata/scheduledevents?api-version=2020-07-01"
     notices = []
     for event in _json_object(await send(path, header)).get("Events") or ():
@@ -218,7 +219,7 @@ PROVIDERS: dict[str, Callable[[SendRequest, float], Awaitable[Notices]]] = {
 
 
 def _read_token(response: HTTPResponse) -> str:
-    """Return the response body if it is a single token, or "" otherwise, as for a web page."""
+    """Return the body of a successful response if it is one word, or else "" (e.g. for HTML)."""
     text = response.body.decode("utf-8", errors="replace").strip()
     return text if response.code == 200 and WORD.fullmatch(text) else ""
 

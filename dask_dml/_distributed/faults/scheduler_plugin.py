@@ -58,7 +58,8 @@ from dask_dml.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 NAME = "dml-fault-monitor"
-# Fits use a separate topic because a client can have only one handler per topic.
+# The topic on which fits receive fault events. A client can have only one handler per topic, so
+# `TOPIC` is left free for the user's handler.
 FEED = "dml-faults-feed"
 # Seconds for which the monitor stays installed after the last fit has ended.
 LINGER_S = 30.0
@@ -94,7 +95,7 @@ class _Watched:
     is_closing: bool = False  # it has notified the scheduler that it is closing
     # Kind and evidence of the event to publish when the worker is removed on request.
     reason: tuple[str, str] = ("worker-left", "retired on request")
-    # Events about its helpers' failed loops, which are kept so that later fits learn of them too.
+    # "monitor-failed" events from this worker's helper plugins, kept to inform later fits too.
     failures: list[dict[str, Any]] = field(default_factory=list)
 
 
@@ -278,7 +279,10 @@ class FaultMonitor(SchedulerPlugin):
             self._linger()
 
     def _adapt(self) -> None:
-        """Give the detector the most lenient thresholds of all runs and the heartbeat interval."""
+        """Update the detector with the most lenient policy of all runs.
+
+        The expected heartbeat interval is updated too, since it grows with the number of workers.
+        """
         if self._runs:
             policy = reduce(FaultPolicy.most_patient, (run.policy for run in self._runs.values()))
             self._policy = replace(policy, predictor=policy.predictor or packaged_predictor())
@@ -343,7 +347,10 @@ class FaultMonitor(SchedulerPlugin):
     def transition(
         self, key: Any, start: str, finish: str, *args: Any, stimulus_id: str, **kwargs: Any
     ) -> None:
-        """Preset Dask's failure counter for fit tasks, and record the kinds that have finished."""
+        """Limit Dask's own retries of a fit's tasks, and record the kinds of finished tasks.
+
+        Dask may retry a shard's first attempt once, and later attempts not at all.
+        """
         if not ("processing" in (start, finish) and self._runs and is_ours(key)):
             return
         if start == "processing" and finish == "memory":
@@ -355,7 +362,10 @@ class FaultMonitor(SchedulerPlugin):
             task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
 
     def log_event(self, topic: str, msg: Any) -> None:
-        """Learn of failed helpers, and of how a worker leaves, as `remove_worker` is not told."""
+        """Record why a worker is leaving, and publish the failures of helper plugins.
+
+        Dask logs the reason for a removal, but does not pass it to `remove_worker`.
+        """
         if not isinstance(msg, dict):
             return
         action = msg.get("action")
@@ -382,7 +392,7 @@ class FaultMonitor(SchedulerPlugin):
 
     def _suspend_detection(self, evidence: str) -> None:
         """Tell the fits that `_watch` has failed. The next fit that starts will restart it."""
-        # Suspects are acquitted, because nothing would notice their recovery any more.
+        # Suspects are reset to healthy, because nothing would notice their recovery any more.
         suspects = self._detector.suspects
         for worker in suspects:
             self._detector.add_worker(worker, time.monotonic())
@@ -409,10 +419,12 @@ class FaultMonitor(SchedulerPlugin):
             self._execute(self._detector.record_heartbeat(worker, heard_s, telemetry))
 
     def _run_stranded(self) -> None:
-        """Reschedule tasks that lost their preferred worker while no other worker was running.
+        """Schedule waiting tasks that are allowed to run on any worker.
 
-        Dask leaves such tasks waiting when new workers join, even though their restrictions are
-        loose. All tasks are checked, not only those of fits, since others may compute a fit's data.
+        If a task's preferred worker leaves while no other worker is running, Dask marks the task as
+        unrunnable. It stays so after new workers join, despite ``allow_other_workers=True``.
+
+        Tasks that belong to no fit are scheduled too, because they may compute a fit's data.
         """
         scheduler = self._scheduler
         stranded = [task.key for task in scheduler.unrunnable if task.loose_restrictions]
@@ -420,7 +432,10 @@ class FaultMonitor(SchedulerPlugin):
             scheduler.transitions(dict.fromkeys(stranded, "processing"), "dml-stranded")
 
     def _is_starting(self, worker: str) -> bool:
-        """Whether a worker may be importing and compiling, as it runs a new kind of task."""
+        """Whether a worker may be busy importing modules and compiling kernels.
+
+        This is assumed until it has finished a fit's task, and while it has a task of a new kind.
+        """
         known = self._workers[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
         return not (known and {kind_of(t.key) for t in tasks if is_ours(t.key)} <= known)
@@ -428,7 +443,7 @@ class FaultMonitor(SchedulerPlugin):
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
         """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.
 
-        Returns False if no run currently uses the worker, in which case it will report again.
+        Returns False if no run currently uses the worker. The worker then repeats its report.
         """
         if not self._runs or worker not in self._workers:
             return False
@@ -450,7 +465,7 @@ class FaultMonitor(SchedulerPlugin):
                 through, "dml_probe", PROBE_S, address=worker, timeout_s=0.8 * PROBE_S
             )
         else:
-            return  # The relay lacks our plugin, so a failed probe would be meaningless.
+            return  # `through` lacks our plugin, so a failed probe would be meaningless.
         self._report(self._detector.record_probe, worker, through, is_answered)
 
     async def _inspect(self, worker: str) -> None:

@@ -165,7 +165,7 @@ class Helpers:
 class NannyHelper(NannyPlugin):
     """Inspects and restarts the worker process, and notifies the scheduler if it is stopped.
 
-    The process state distinguishes a stopped worker, which is lost, from a busy one, which is not.
+    The process state tells a worker that was stopped by a signal from one that is merely busy.
     """
 
     def __init__(self, name: str) -> None:
@@ -342,9 +342,9 @@ class WorkerHelper(WorkerPlugin):
         return self._transport.address, self._key
 
     def _handle_direct_rpc(self, message: Message) -> Message:
-        # This thread is only pinned to its share of the cores on a single-threaded worker process.
-        # With more threads it may start some, which would inherit the pinning, and inside the
-        # client's process it would compete for the client's GIL.
+        # Pin this thread to the worker's share of the CPU cores, except in two cases. A worker with
+        # several threads may start new ones from here, which would inherit the pinning. A worker
+        # inside the client's process would compete for the client's GIL.
         if self._worker.state.nthreads == 1 and self._has_own_process:
             pin_to_cores(*message.values["share"])
         result = self._resident.evaluate(RoundRequest(*message.values["call"]), n_inline=1)
@@ -382,9 +382,9 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
 def importer() -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and makes the worker ignore Ctrl-C.
 
-    As a local function, it is pickled by value, so it also runs on workers that lack the package.
-    It imports in a dedicated thread, because an exiting process waits for asyncio's own threads,
-    whereas the nanny does not wait several seconds for the process.
+    The function is defined locally so that it is pickled by value, and can therefore be sent to
+    workers that lack the package. It imports in a thread of its own, not one of asyncio's. An
+    exiting process would wait for an asyncio thread, longer than its nanny allows.
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """
@@ -401,8 +401,9 @@ def importer() -> Callable[..., Coroutine[Any, Any, str]]:
         loop = asyncio.get_running_loop()
         thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
         try:
-            # The event loop will probably import this next, to unpickle a task. If two threads
-            # enter a package through different modules, one may see a partially initialised module.
+            # The event loop will probably import `dask.array.core` to unpickle a task, so we import
+            # the same module first. If two threads enter a package through different modules, one
+            # of them may see a partially initialised module.
             with suppress(ImportError):
                 await loop.run_in_executor(thread, importlib.import_module, "dask.array.core")
             first, *_ = [

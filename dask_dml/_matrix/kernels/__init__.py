@@ -1,10 +1,13 @@
 """Numba kernels that compute sums over the rows of a block.
 
-Results are bit-for-bit identical whatever the CPU type, the number of threads, the installed
-libraries or the alignment of a block in memory. To guarantee this, every sum has a fixed order,
-floating-point operations are never fused or reassociated, and exponentials and logarithms use our
-own polynomial approximations. The sub-block sizes are part of the summation order, so changing them
-changes the last bits of fitted models.
+The compiled kernels give bit-for-bit identical results whatever the CPU type, the number of
+threads, the installed libraries or the alignment of a block in memory. To guarantee this, every sum
+has a fixed order, floating-point operations are never fused or reassociated, and exponentials and
+logarithms use our own polynomial approximations. The sub-block sizes are part of the summation
+order, so changing them changes the last bits of fitted models.
+
+Products through BLAS, such as `products.add_outer_products`, are exempt from this guarantee. Their
+last bits may depend on the BLAS library and the CPU type.
 
 - `simd`: a SIMD vector type of eight float64 values;
 - `elementary`: exponentials and logarithms;

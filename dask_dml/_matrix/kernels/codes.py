@@ -7,16 +7,14 @@ of categories. A *group* is the set of one-hot columns of one categorical featur
 The Gram matrix is accumulated in one flat array, the *table*. It stores only the entries that can
 be nonzero, and keeps the entries that one row updates close together. The table starts with the
 products among the numeric columns and a trailing column of ones. After that comes one *strip* per
-category, starting with the categories of the largest group. A strip holds the category's products
-with the numeric columns and the column of ones, followed by its products with the categories of all
-smaller groups, smallest group first. As a result, a category has the same offset in every strip
-that contains it.
+category, starting with the categories of the largest group. A category's strip holds:
 
-Every sum has a fixed order:
+1. its products with the numeric columns and the column of ones;
+2. its products with the categories of all smaller groups, smallest group first.
 
-- a row's score adds up the terms of its numeric values and of its categories, each in column order,
-  and the intercept;
-- gradients and Gram matrices are summed in row order.
+With this order, a category has the same offset in every strip that contains it.
+
+Every sum has a fixed order, which depends on the shape of the block but not on the CPU.
 """
 
 from __future__ import annotations
@@ -48,10 +46,11 @@ class _Layout(NamedTuple):
     """Where each group of categories is located among the columns and in the Gram table."""
 
     offsets: NDArray[np.int64]  # column of each group's first category, shape (c,)
-    # The next three arrays also have one entry per group, but are sorted by decreasing group size.
+    # `order`, `start` and `width` have one entry per group, sorted by decreasing group size.
     order: NDArray[np.int64]  # original index of the group
     start: NDArray[np.int64]  # index of the group's first strip in the table
-    # Length of the group's strips. It equals the group's offset within the strips of larger groups.
+    # Length of each of the group's strips. This is also the position at which the products with
+    # this group's categories start within any strip of a larger group.
     width: NDArray[np.int64]
     n_padded: int  # number of numeric columns plus one, rounded up to a multiple of eight
     size: int  # length of the table

@@ -32,7 +32,7 @@ def _from_bits(bits: int) -> Any:
     return np.int64(bits).view(np.float64)
 
 
-# The next two functions order their comparisons so that NaN is propagated.
+# `clip` and `positive` order their comparisons so that NaN is propagated.
 
 
 @inlined

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 # Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = numba.njit(error_model="numpy")
-# This one is for helpers that Python code calls too. Those calls run the uncompiled function.
+# Use this decorator for helpers that Python code calls too. Python runs the uncompiled function.
 jitable: Any = extending.register_jitable(error_model="numpy")
 
 # We warn about compilation after this many seconds. Loading cached code takes much less time.

@@ -66,7 +66,7 @@ def complete_gram(upper: Array, center: Array) -> Array:
     """
     cross, total = upper[:-1, -1], upper[-1, -1]
     # Centring subtracts outer(cross, center) and its transpose, and adds total * outer(center,
-    # center). Folding half of that last term into each of the first two keeps the result symmetric.
+    # center). That equals subtracting outer(half, center) and its transpose, which is symmetric.
     half = cross - 0.5 * total * center
     cross -= total * center
     _completing_kernel()(upper, half, center)
@@ -104,7 +104,11 @@ def add_tile(
 ) -> None:
     """Add the product of an (8, m) matrix of scalars and an (m, 8) panel to an 8 x 8 tile of sums.
 
-    The m terms of each entry are summed in the order of the panel's rows.
+    The m terms of each entry are summed in the order of the panel's rows. All indices are flat:
+
+    - Entry (r, i) of the (8, m) matrix is ``scalars[at + r * output_step + i * row_step]``.
+    - The panel is contiguous, and starts at ``panels[panel]``.
+    - The tile starts at ``sums[to]``, and its rows are ``8 * n_panels`` values apart.
     """
     step = n_panels * LANES
     # The tile is computed in two halves, because four accumulators fit in any CPU's registers.

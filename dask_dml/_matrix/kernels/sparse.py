@@ -162,10 +162,10 @@ def _add_gram(
 
 
 def _count_rows(data: Any, indices: Any, indptr: Any, count: NDArray[np.int64]) -> None:
-    """Count, for each column, the leading rows that all store a value in it.
+    """Count, for each column, the consecutive rows from row 0 on that store a value in it.
 
-    The count equals the number of rows only for full columns. The loop stops early as soon as no
-    column can be full.
+    The count equals the number of rows only for a column that has a value in every row. The loop
+    stops as soon as every column has had a gap.
     """
     for i in range(len(indptr) - 1):
         n_left = 0

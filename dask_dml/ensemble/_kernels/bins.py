@@ -14,7 +14,7 @@ from dask_dml._utils.typing import Array
 
 @inlined
 def get_bin(bins: Any, row: int, column: int, n_narrow: int) -> Any:
-    """Return the bin of one sample for one feature, which may be narrow or wide."""
+    """Return one sample's bin for one feature. The first ``n_narrow`` features take one byte."""
     if column < n_narrow:
         return np.int64(bins[row, column])
     low = 2 * column - n_narrow

@@ -3,7 +3,7 @@
 Histograms are built from integers, whose sum does not depend on the order of addition. A sample's
 gradient, hessian and count are packed into one 64-bit integer, so a single addition updates all
 three. After at most 8,191 samples, the packed sums are flushed to 32-bit histograms.
-`GradientScale` chooses the quantisation so that neither can overflow.
+`GradientScale` chooses the quantisation so that neither packed sums nor histograms can overflow.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _UNROLLED = 32
 
 # A histogram has shape (3, bins), so that each kind of sum is contiguous. These are its rows.
 GRADIENTS, HESSIANS, COUNTS = range(3)
-# The samples of a node form two groups: those that were drawn for the tree, and the others.
+# A node's samples form two groups: in-bag (drawn to train this tree) and out-of-bag (not drawn).
 IN_BAG, OUT_OF_BAG = range(2)
 
 
@@ -122,11 +122,12 @@ class GradientScale(NamedTuple):
 
 
 def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
-    """Return the scale factor for gradients, which get the bits left by the hessian and the count.
+    """Return the scale factor for gradients, given their largest and their total absolute value.
 
-    A single sample must fit in 32 bits, and the sum of `_FLUSH_SAMPLES` samples in 64 bits. That
-    sum fits if every sample is small enough, or if the total over all samples is. The second
-    condition allows a few samples to have very large gradients.
+    Gradients get the bits that the hessian and the count leave free. One packed sample must fit in
+    32 bits, and the packed sum of `_FLUSH_SAMPLES` samples in 64 bits. For the sum, it is enough
+    that either ``largest`` or ``total`` is small after scaling. Relying on ``total`` allows a few
+    samples to have very large gradients.
     """
     row_bits, sum_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
     small_rows = largest / (2.0 ** (sum_bits - _COUNT_BITS) - 1.0)
@@ -190,9 +191,9 @@ def build_histograms(
     number of bins. The output ``histograms`` has shape (nodes, 3, bins) and is overwritten.
     """
     n_columns = len(offsets) - 1
-    # Each narrow feature gets 256 scratch slots, so its offset is a compile-time constant. Features
-    # are processed four at a time. If the last four bytes include part of a wide feature, those
-    # bytes are accumulated in spare slots that are never read.
+    # Each one-byte feature gets 256 slots in `scratch`, so its offset is a compile-time constant.
+    # The unrolled loop reads four bytes of a sample at a time, and may run into the two-byte
+    # features. Those extra bytes are accumulated in spare slots that are never read.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
     starts = np.array([256 * c for c in range(n_columns + 1)])
     starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
@@ -244,8 +245,8 @@ def _add_samples(
         for group in range(0, _UNROLLED, 4):
             if group >= n_unrolled:
                 break
-            # We load all four bins first, because the compiler must assume that a write to
-            # `scratch` could change them.
+            # We load all four bins before writing to `scratch`. Otherwise, the compiler must assume
+            # that each write could change the bins that are still to be loaded.
             at = row + np.uint64(group)
             four = flat[at], flat[at + _ONE], flat[at + _TWO], flat[at + _THREE]
             for j in range(4):
@@ -321,10 +322,14 @@ def partition_samples(
 ) -> None:
     """Partition the samples of each block according to a sequence of splits.
 
-    Each block skips its first ``n_done`` splits, which it has already applied. Within a node, the
-    samples that go left are moved in front of those that go right, separately for the in-bag and
-    the out-of-bag samples. ``left_masks[i, b]`` is 1 if split i sends bin b of its feature to the
-    left. See `Splits` for ``first`` and ``nodes``, and `build_histograms` for ``blocks``.
+    Within a node, the samples that go left are moved in front of those that go right, separately
+    for the in-bag and the out-of-bag samples.
+
+    - ``blocks``: the `BlockAddresses` of each block.
+    - ``n_done``: for each block, how many of these splits it has already applied and will skip.
+    - ``first``: the number of splits in the tree that precede this sequence.
+    - ``nodes``, ``columns``: the node and the feature of each split.
+    - ``left_masks``: entry ``[i, b]`` is 1 if split i sends bin b of its feature to the left.
     """
     for number, block in enumerate(blocks):
         n_rows, last_node = block.n_samples, 2 * (first + len(nodes)) + 1
@@ -342,7 +347,7 @@ def partition_samples(
             for group in (IN_BAG, OUT_OF_BAG):
                 start, stop = spans[nodes[i], group]
                 rows = sample_indices[start:stop]
-                # Separate calls let the compiler drop the branch from the common, narrow case.
+                # With a constant `_ZERO`, the compiler drops a branch for one-byte features.
                 if is_wide:
                     middle = start + _partition(
                         rows, bins, row_bytes, column_bytes, left_mask, scratch

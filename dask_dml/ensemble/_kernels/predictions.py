@@ -29,7 +29,8 @@ _BATCH_SIZE, _MIN_BATCH_SIZE = 1024, 16
 class TreeArrays(NamedTuple):
     """The arrays of `Trees` in the form that kernels take."""
 
-    # The first three have one entry per tree. Tree t has the nodes from `roots[t]` to `ends[t]`.
+    # `roots`, `ends` and `outputs` have one entry per tree. Tree t has the nodes `roots[t]:ends[t]`
+    # and adds to output `outputs[t]`. `bitsets` holds all split bitsets. Other arrays are per node.
     roots: NDArray[np.int64]
     ends: NDArray[np.int64]
     outputs: NDArray[np.int64]
@@ -52,8 +53,8 @@ TREE_ARRAYS = record(
     bitsets=read_only(1, np.uint64),
     values=read_only(1),
 )
-# The range of a move has the bins from `low` to `low + extent`. The ranges of a wide feature are
-# cut so that all bins in a range have the same high byte, `high`.
+# A move applies to the bins whose low byte is between `low` and `low + extent`, inclusive. For a
+# feature with two-byte bins, the high byte must also equal `high`.
 MOVE = np.dtype(
     [(name, np.int32) for name in ("column", "old_slot", "new_slot", "low", "extent", "high")],
     align=True,
@@ -79,7 +80,7 @@ class Moves(NamedTuple):
     ),
 )
 def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -> None:
-    """Translate the first splits of each tree into moves.
+    """Translate each tree's splits into moves, in node order, until `MAX_SLOTS` slots are used.
 
     Each node's split bitset is ``bitsets[bitset_starts[node] : bitset_ends[node]]``.
     """

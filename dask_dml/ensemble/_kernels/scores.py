@@ -12,7 +12,7 @@ from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import GradientStats
 
-# Indices of the two sets of samples in `LossSums.loss` and `LossSums.weight`.
+# Indices of the training set and the validation set in `LossSums.loss` and `LossSums.weight`.
 TRAINING, VALIDATION = range(2)
 
 
@@ -72,9 +72,11 @@ def store_gradients(
 ) -> None:
     """Store the weighted gradients and hessians of m samples for every tree being grown.
 
-    The samples start at index ``start`` of the block, and ``weight`` may be empty. ``draws``
-    (parallel trees, n) holds how often each sample of the block was drawn. See `quantize_gradients`
-    for the layout of ``memory``, shape (trees, 2 n). The samples are also added to ``stats``.
+    - ``weight``: the weights of the m samples, or empty if they are unweighted.
+    - ``draws`` (parallel trees, n): how often each sample of the block was drawn.
+    - ``start``: the index in the block of the first of the m samples.
+    - ``memory`` (trees, 2 n): receives the results; see `quantize_gradients` for the layout.
+    - ``stats``: updated with the maxima and totals of the results.
     """
     gradient, hessian, coupling = derivatives.gradient, derivatives.hessian, derivatives.coupling
     (n_outputs, n_samples), floats = gradient.shape, memory.view(np.float32)

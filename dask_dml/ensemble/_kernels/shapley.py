@@ -14,21 +14,24 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
 from dask_dml.ensemble._kernels.predictions import TREE_ARRAYS, TreeArrays
 
-# These index the two middle axes of the quadrature factors; see `_fill_factors`.
+# Indices for axis 1 (the case) and axis 2 (the kind of factor) of `factors`; see `_fill_factors`.
 _LEFT_EARLIER, _LEAVES, _STAYS = range(3)
 _PRODUCT, _CONTRIBUTION = range(2)
-# A split's node, its left child, its feature, and that child's entry in `FeaturePaths.above`. Node
-# indices are relative to the root.
+# One split: `node` is split on the feature `column`, `left` is its left child, and `above`
+# is `FeaturePaths.above` of that child. Node indices are relative to the root.
 _SPLIT = np.dtype([(name, np.int64) for name in ("node", "left", "column", "above")], align=True)
 
 
 class FeaturePaths(NamedTuple):
-    """For each node, how the path from the root uses the feature that its parent splits on."""
+    """Per-node arrays that describe the path from the root to each node.
 
-    # The nearest ancestor that was also reached by a split on that feature, or else the root.
+    Below, the *feature of a node* is the feature that its parent splits on.
+    """
+
+    # The node's nearest ancestor that has the same feature, or the root if there is none.
     above: NDArray[np.int64]
-    # The product, over the path's splits on that feature, of the fraction of training samples that
-    # followed the path.
+    # At each split on the node's feature, a fraction of the training samples follows the path. This
+    # is the product of those fractions.
     fractions: Array
     counts: NDArray[np.int64]  # number of distinct features on the path
 
@@ -43,7 +46,7 @@ _FEATURE_PATHS = record(
 
 @lazy_jit(TREE_ARRAYS, read_only(1), _FEATURE_PATHS)
 def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) -> None:
-    """Fill ``paths``, given the number of training samples in each node."""
+    """Fill ``paths`` for all nodes. ``weights`` is the number of training samples per node."""
     columns, children = trees.columns, trees.children
     above, fractions, counts = paths.above, paths.fractions, paths.counts
     parents = np.empty(len(columns), np.int64)
@@ -65,12 +68,18 @@ def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) 
 def _fill_factors(
     first: int, end: int, trees: TreeArrays, paths: FeaturePaths, points: Array, factors: Array
 ) -> None:
-    """Precompute the quadrature factors of each node of a tree, shape (nodes, 3, 2, points).
+    """Fill ``factors`` (nodes, 3, 2, points) for the tree that has the nodes ``first:end``.
 
-    There are three cases for a sample and a node: the sample left the node's path at an earlier
-    split on the same feature, it leaves the path at this split, or it stays on the path. Each case
-    has two factors. The first updates the running product over features. The second converts the
-    sum over the leaves below the node into the contribution of this feature.
+    Axis 1 says how a sample relates to the path from the root to the node:
+
+    - `_LEFT_EARLIER`: it left the path at an earlier split on the same feature;
+    - `_LEAVES`: it leaves the path at the split of the node's parent;
+    - `_STAYS`: it follows the path at all splits on that feature.
+
+    Axis 2 selects one of two factors:
+
+    - `_PRODUCT` updates the running product over the features on the path;
+    - `_CONTRIBUTION` turns the sum over the leaves below the node into the feature's contribution.
     """
     children, values = trees.children, trees.values
     above, fractions, (abscissas, weights) = paths.above, paths.fractions, points
@@ -115,8 +124,8 @@ def add_shap_values(
     for t, root in enumerate(trees.roots):
         max_nodes = max(max_nodes, trees.ends[t] - root)
     factors = np.empty((max_nodes, 3, 2, LANES))
-    # In the downward pass, this holds the product over the features on the path to each node. The
-    # upward pass replaces it with the sum over the leaves below the node.
+    # In the downward pass, `sums[node]` is the product over the features on the path to the node.
+    # The upward pass replaces that product with the sum over the leaves below the node.
     sums = np.ones((max_nodes, LANES))
     cases, splits = np.full(max_nodes, _STAYS), np.empty(max_nodes, _SPLIT)
     parts, is_used = (

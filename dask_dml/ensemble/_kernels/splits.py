@@ -20,15 +20,16 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import COUNTS, GRADIENTS, HESSIANS
 
-# A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right. The best
-# of many candidate subsets looks better than it is, so `_SHRINKAGE` regularises both the score that
-# sorts the categories and the gain of the split. At most `_MAX_LEFT_CATEGORIES` categories go left.
+# - A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right.
+# - `_SHRINKAGE` is added to sums of hessians when categories are sorted and gains are computed,
+#   because choosing the best of many candidate subsets tends to overfit.
+# - At most `_MAX_LEFT_CATEGORIES` categories go left.
 _MIN_CATEGORY_SAMPLES, _SHRINKAGE, _MAX_LEFT_CATEGORIES = 10, 10.0, 32
-# Successive candidate subsets differ by at least this many samples, and so do the first from the
-# empty set and the last from the whole node.
+# Each candidate subset of categories must add at least this many samples to the previous candidate,
+# and must leave at least this many for the right child.
 _MIN_SUBSET_SAMPLES = 100
-# Features with at most this many bins, including the bin for missing values, need neither the
-# shrinkage of the gain nor the minimum difference between subsets.
+# For a categorical feature with at most this many bins, including the bin for missing values, the
+# gain is computed without `_SHRINKAGE`, and `_MIN_SUBSET_SAMPLES` does not apply.
 _FEW_BINS = 5
 
 
@@ -63,7 +64,7 @@ class SplitInfo(NamedTuple):
 
     gain: float
     column: int
-    left_gradients: float  # The last three fields are the `NodeSums` of the left child.
+    left_gradients: float  # The `left_*` fields are the `NodeSums` of the left child.
     left_hessians: float
     left_samples: float
 
@@ -111,15 +112,20 @@ def find_best_splits(
 ) -> None:
     """Find the best split of each node in a sequence of sibling pairs.
 
-    ``new_histograms`` (m, 3, bins) holds the histogram of the smaller node of each pair, and
-    ``histograms`` is the tree's histogram pool. Pair i is stored in the two pool slots
-    ``slots[i]``. The first slot receives the new histogram. The second holds the parent's histogram
-    on entry, and becomes the sibling's by histogram subtraction. The root has no sibling, so its
-    second slot is -1.
+    These arguments describe the m pairs:
 
-    The other arrays have one row per node. ``is_allowed`` marks the features that it may split on,
-    and ``bounds`` holds the lower and upper bound of its leaf values. The outputs are its
-    `SplitInfo` and the mask of the bins that go left; see `partition_samples`.
+    - ``new_histograms`` (m, 3, bins): the histogram of the smaller node of each pair.
+    - ``histograms``: the tree's histogram pool, which is updated in place.
+    - ``slots`` (m, 2): each pair's indices in the pool. The first slot receives the new histogram.
+      The second holds the parent's histogram, from which the new one is subtracted to give the
+      sibling's. The root has no sibling, so its second slot is -1.
+
+    These have one row per node:
+
+    - ``is_allowed``: the features that the node may split on.
+    - ``bounds``: the lower and upper bound of its children's values.
+    - ``splits`` (output): its `SplitInfo`.
+    - ``left_masks`` (output): the bins that go left; see `partition_samples`.
     """
     offsets, is_category = features.offsets, features.is_category
     monotonic_cst, max_bins = features.monotonic_cst, left_masks.shape[1]

@@ -59,7 +59,7 @@ _RATE_WINDOW = 8.0  # a block's report rate is estimated from about this many re
 # latency of an RPC.
 _MAX_RANGE_SIZE = 65_536
 # Early steps are large, so stale updates would do harm. An update is discarded if the global step
-# count has grown by this factor since it was computed.
+# count is now more than this many times the count at the update's last step.
 _STALE_FACTOR = 4.0
 
 
@@ -84,7 +84,10 @@ class AsynchronousDescent:
 
     @cached_property
     def _schedules(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """The first row and stride of each report, for the first epoch and for later epochs."""
+        """The results of `LocalDescent.divide_epoch` for the first epoch and for all later ones.
+
+        A block sends one report for each (first row, stride) pair in the list.
+        """
         descent, clock = self.descent, self.descent.request.stop
         return descent.divide_epoch(clock), descent.divide_epoch(clock + descent.n_steps)
 
@@ -130,8 +133,8 @@ class AsynchronousDescent:
             # Wait for the other workers, or the first one to join would host all key ranges.
             yield from registration.wait_for_peers(len(self.fractions))
         link, *others = (ServerClient(registration, n) for n in range(len(self.key_ranges)))
-        # For each block, keep its last exact update and the possibly quantised values that were
-        # sent.
+        # `last` maps each block to its latest update, as the pair (exact values, values as sent).
+        # The two differ only if updates are quantised.
         zeros: Array = np.zeros(self.descent.request.state.shape)
         last = dict.fromkeys(registration.blocks, (zeros, zeros))
         kind, report = "next", dict[str, Any]()
@@ -170,9 +173,9 @@ class AsynchronousDescent:
                 "change": payload[:, :, self.key_ranges[0]],
                 "scales": scales,
             }
-            # Updates in the first epoch are large and harmful if delayed, so they travel inside the
-            # report. So does this one if the last datagram was lost, as a firewall may be blocking
-            # UDP.
+            # Send the update as a UDP datagram, except in two cases where it travels in the report:
+            # - in the first epoch, when updates are large and harmful if delayed;
+            # - after a lost datagram, because a firewall may be blocking UDP.
             if self.has_datagrams and request.epoch > 0 and values["has_arrived"]:
                 server = registration.view.hosts_of(0)[0].address
                 yield Call(server, Message("change", report, {"change": arrays.pop("change")}), 0.0)
@@ -186,7 +189,7 @@ class AsynchronousDescent:
 
 
 def _quantise(change: Array) -> tuple[NDArray[np.int8], Array]:
-    """Quantise an update to int8; return the integers and the scale of each table."""
+    """Quantise an update to int8; return the integers and one scale for each ``change[i]``."""
     scales = np.abs(change).max(axis=(1, 2)) / np.iinfo(np.int8).max
     sizes = np.where(scales > 0.0, scales, 1.0)[:, None, None]
     return np.rint(change / sizes).astype(np.int8), scales
@@ -232,7 +235,7 @@ class LeadingRangeState(KeyRangeState):
         self._losses = np.zeros((n_blocks, n_outputs))
         self._penalties = np.zeros(n_outputs)  # penalties before the steps of the latest report
         self._has_arrived = np.ones(n_blocks, bool)  # whether each block's last update arrived
-        # Number of updates from each worker, and how many of them were stale.
+        # Per worker, `_n_changes` counts all updates, and `_n_late` those discarded as stale.
         self._n_changes: dict[str, int] = {}
         self._n_late: dict[str, int] = {}
 
@@ -288,8 +291,8 @@ class LeadingRangeState(KeyRangeState):
             # Training is over. The worker must fetch the other key ranges to assemble the result.
             values = {"block": block, "clock": self._clock}
             return Message("complete", values, {"state": self.state})
-        # Cap the weight at 1, so that a very slow block's update is not amplified to make up for
-        # all the time that it took.
+        # Blocks that report less often get a larger weight. Cap it at 1, so that the update of a
+        # very slow block is never amplified.
         weight = min(self._fit.fractions[block] * self._recent.mean() / self._recent[block], 1.0)
         values = {
             "block": block,
@@ -312,7 +315,8 @@ def run_async_sgd(
 ) -> tuple[StepRequest, DescentProgress]:
     """Run asynchronous SGD on a parameter server, from the same initial state as `descent`.
 
-    Returns the final state, in the form that `LocalDescent.finish` returns, and the progress.
+    Returns a request that holds the final parameters, as `LocalDescent.finish` does, and the
+    `DescentProgress` with each epoch's objective and the stopping reason.
     """
     emit, progress = combine_callbacks(listeners), replace(descent.progress)
     emit(FitStarted(run, summary))

@@ -46,13 +46,13 @@ Journal = NDArray[np.uint32]
 # The fit stops when the predicted relative decrease falls to this fraction of `tol`. The margin is
 # needed because the certified gap is a few times the remaining decrease.
 _TOL_FACTOR = 0.01
-# The fit also stops after this many reports per block. Synchronous rounds then continue from there.
+# The fit stops once every block has sent this many reports, and synchronous rounds take over.
 _MAX_REPORTS = 200
 # A block's loss counts as diverged if it is this many times the initial objective.
 _DIVERGENCE_FACTOR = 100.0
-# The steps have overshot if the predicted decrease has grown by `_OVERSHOOT_GROWTH` and also
-# exceeds `_OVERSHOOT_FRACTION` of the loss. The second condition is needed because the prediction
-# is only an estimate, which can grow near the optimum even if all is well.
+# The steps have overshot if the predicted decrease exceeds both `_OVERSHOOT_GROWTH` times its
+# smallest earlier value and `_OVERSHOOT_FRACTION` of the loss. The second test is needed because
+# the prediction is only an estimate, which can grow near the optimum even if all is well.
 _OVERSHOOT_GROWTH = 100.0
 _OVERSHOOT_FRACTION = 0.01
 _MIN_STEP_SIZE = 1e-4  # backtracking gives up below this step size
@@ -87,8 +87,8 @@ class AsynchronousFit:
         yield from registration.join()
         link = ServerClient(registration)
         models: dict[int, BlockModel] = {}
-        # The initial objective may happen to be 0, so the threshold also scales with the total
-        # weight.
+        # The initial objective may happen to be 0, so `max_loss`, above which a block's loss counts
+        # as diverged, also grows with the total sample weight.
         max_loss = _DIVERGENCE_FACTOR * (
             abs(self.value) + self.problem.multiplier * self.problem.summary.weight
         )
@@ -97,7 +97,8 @@ class AsynchronousFit:
         while answer.kind != "finished":
             values, point = answer.values, np.array(answer.arrays["point"])
             block = values["block"]
-            # After a rejoin, the cached models are out of date.
+            # A new registration number means that this worker has rejoined the fit, so its cached
+            # block models are out of date.
             if joined_as != registration.number:
                 models, joined_as = {}, registration.number
             if block not in models or models[block].number != values["number"]:
@@ -142,9 +143,9 @@ class AsynchronousState(ServerState):
         self._journal = np.empty((0, 2), np.uint32)
         # Recent points that pending reports may still refer to. Each report adds a new point.
         self._points = (fit.point + self._model.minimum())[np.newaxis]
-        self._arrived = np.zeros(n_blocks, int)  # version after each block's last report
-        # Each block's latest loss and gradient, the point where they were computed, and the BFGS
-        # updates of its Hessian.
+        self._arrived = np.zeros(n_blocks, int)  # `_version` just after each block's last report
+        # Per block: the latest loss and gradient, the point where that gradient was computed
+        # (`_places`), and the two vectors of each BFGS update of its Hessian (`_corrections`).
         self._losses = np.zeros(n_blocks)
         self._gradients = fit.gradients.copy()
         self._places = np.tile(fit.point, (n_blocks, 1))
@@ -153,7 +154,8 @@ class AsynchronousState(ServerState):
         self._start = fit.point
         self._start_numbers = self._numbers.copy()
         self._step = 1.0  # step size, where 1 is a full Newton step
-        self._least = self._expected_decrease(self._points[-1])  # smallest over all sweeps
+        # Smallest predicted decrease of any sweep since the start or the last backtracking.
+        self._least = self._expected_decrease(self._points[-1])
         self._is_back = False  # whether the fit has backtracked, so blocks re-evaluate at `_start`
         self._n_back = 0  # number of times that it has backtracked
         self._has_converged = False
@@ -174,7 +176,9 @@ class AsynchronousState(ServerState):
         if not (is_next and 0 <= age < len(self._points)):
             return False
         if values["checksum"] != crc32(self._points[-1 - age].data):
-            return False  # a previous host chose this point, and some of its reports were lost
+            # The report is for a different point with the same version. A previous server host
+            # chose that point, from reports that were lost along with the host.
+            return False
         self._apply(message)
         return True
 
@@ -284,7 +288,8 @@ class ReplayedState(AsynchronousState):
         super().__init__(fit)
         self._blocks = journal[:, 0].astype(int)
         self._versions = np.arange(len(journal)) - journal[:, 1]
-        # Buffered reports, indexed by turn. If a new host lacks some, the workers recompute them.
+        # Reports that arrived before their turn, indexed by position in the journal. If the server
+        # moves to a new host and some are lost, the workers recompute them.
         self._early: list[Message | None] = [None] * len(journal)
 
     def _apply(self, message: Message) -> None:
@@ -308,7 +313,7 @@ class ReplayedState(AsynchronousState):
         return int(self._versions[self._next_turn([block])])
 
     def _next_turn(self, blocks: ArrayLike) -> int:
-        """Return the next turn of any of these blocks that has no report yet, or -1 if none."""
+        """Return the first journal position of these blocks that still lacks a report, or -1."""
         turns = self._version + np.flatnonzero(np.isin(self._blocks[self._version :], blocks))
         return next((turn for turn in turns.tolist() if self._early[turn] is None), -1)
 
@@ -414,9 +419,10 @@ class ObjectiveModel:
         self._inverse -= np.outer(solved, solved) * (sign / (1.0 + sign * float(vector @ solved)))
 
     def _invert(self) -> None:
-        """Recompute the inverse and the total from scratch, to clear rounding errors."""
+        """Recompute the inverse Hessian and the total linear term, to clear rounding errors."""
         factor, one = scipy.linalg.cho_factor(self.hessian, lower=True), np.eye(len(self.hessian))
-        # Use C order, as a replica's copy does: products in Fortran order would round differently.
+        # A replica of the server receives this matrix in C order. Use C order here too, so that
+        # matrix products round identically on both.
         self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, one))
         self._total = self.linear.sum(axis=0) - self._penalty
         self._n_corrections = 0

@@ -6,8 +6,8 @@ The workers either share a parameter server (`incremental_newton`) or are peers.
 own parameters and communicates only with its neighbours. With the default rule, "tracking", each
 peer also tracks the gradient of the whole objective: it averages its estimate with its neighbours'
 and adds the change in its local gradient. All peers therefore converge to the optimum, however
-heterogeneous their data are. The other two rules lack this correction, and stop at some distance
-from the optimum.
+heterogeneous their data are. The rules "d-psgd" and "plain" lack this correction, and stop at some
+distance from the optimum.
 
 See Nedić, Olshevsky & Shi 2017 (gradient tracking); Lian et al. 2017 (D-PSGD).
 """
@@ -89,8 +89,8 @@ _PEER_TOL_FACTOR = 0.1
 # Initial step size for each rule, where 1 is a full Newton step. With larger steps, peers with
 # heterogeneous data drift apart faster than mixing brings them together.
 _INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
-# Peers reduce the step size if the error has not fallen for `_PATIENCE` windows, or has grown by
-# `_DIVERGENCE_FACTOR`.
+# Peers reduce the step size if their largest predicted decrease has not fallen for `_PATIENCE`
+# windows of rounds (see `Leader`), or has grown by `_DIVERGENCE_FACTOR`.
 _PATIENCE = 5
 _DIVERGENCE_FACTOR = 100.0
 _MAX_ROUNDS = 1000  # peers stop after this many exchanges, even if they have not converged
@@ -148,7 +148,7 @@ def minimise_asynchronously(
     if plan.rule == "tracking":
         outcome = run_synchronously(after, start)
     else:
-        # The other rules stop short of the optimum. Keep their result, and only bound its gap.
+        # "d-psgd" and "plain" stop short of the optimum. Keep their result, and only bound its gap.
         outcome = run_synchronously(Newton(Goal.from_problem(problem, 0.0, 0)), start)
         reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)
         outcome = replace(outcome, state=replace(outcome.state, reason=reason))
@@ -215,8 +215,8 @@ def _make_trainer(
     Returns None if the derivatives there are not finite. The synchronous rounds then identify the
     faulty worker.
     """
-    # Estimate the initial Hessian on as many rows as the time budget allows, but on no fewer than
-    # the first subsample.
+    # Estimate the initial Hessian on as many rows as `_HESSIAN_PASSES` allows, but on at least the
+    # smallest subsample of `growing_fractions`.
     cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
     fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
     sums = rounds.ask(executor, problem.request(Ask(point, 2, fraction)))
@@ -291,8 +291,8 @@ class PeerFit:
         members = exchange.begin_epoch()
         own = next(member for member in members if member.number == registration.number)
         groups = arrange_groups(members, self.groups)
-        # After a worker is lost, the number of groups may change, and the default mixing weights
-        # apply. So a wrong shape is only an error for the original membership.
+        # Losing a worker may change the number of groups, in which case default weights replace the
+        # `mixing` matrix. So a matrix of the wrong shape is an error only for the original workers.
         is_first = all(member.number < len(members) for member in members)
         if isinstance(self.mixing, np.ndarray) and is_first and len(self.mixing) != len(groups):
             raise IncompatibleError(
@@ -320,12 +320,15 @@ class PeerFit:
 
 
 class Leader:
-    """One peer during one epoch: the leader of a group, which is a single worker unless hybrid.
+    """The training loop of one peer, which runs until the membership changes or the fit ends.
 
-    Rounds are grouped into *windows*, each long enough for information to reach every peer. During
-    a window, peers propagate the largest error that any of them had at its start. At its end they
-    all know the same maximum, and so make the same decision: to stop, to continue, or to backtrack
-    with a smaller step size.
+    A peer is the leader of a group of workers. Only the "hybrid" topology has groups of several.
+
+    A peer's *error* is the decrease of the objective that it still predicts. Rounds are grouped
+    into *windows*, each long enough for information to reach every peer. During a window, peers
+    propagate the largest error that any of them had when the window began. They all end up with the
+    same maximum, and so make the same decision: to stop, to continue, or to backtrack with a
+    smaller step size.
 
     An *evaluation* is a gradient, preconditioned by the estimated Hessian, with the value of the
     objective appended.
@@ -346,7 +349,7 @@ class Leader:
         self._n_mixings = count_mixings(weights) if fit.rule == "tracking" else 1
         self._window = -(-diameter(weights) // self._n_mixings)
         self._factor = scipy.linalg.cho_factor(fit.hessian)
-        self._error = np.inf  # largest error that has been propagated to this peer
+        self._error = np.inf  # largest predicted decrease that this peer has heard of
         self._n_rounds = 0
         self._n_evaluations = 0
 
@@ -387,7 +390,8 @@ class Leader:
         """Return the starting point, the local evaluation, and the tracked global evaluation."""
         point = self._exchange.point = yield from self._consensus(self._exchange.point)
         own = yield from self._evaluate(point)
-        # Start from the consensus, because the local gradient alone may be far from the global one.
+        # Initialise `tracked` with the mean over all peers, because this peer's own gradient may be
+        # far from the global one.
         tracked = yield from self._consensus(own)
         self._exchange.objectives.append(tracked[-1])
         return point, own, tracked
@@ -401,7 +405,11 @@ class Leader:
     def _advance(
         self, point: Array, own: Array, tracked: Array, step: float
     ) -> Program[tuple[Array, Array, Array]]:
-        """Take one step; the three arrays are those that `_start` returns."""
+        """Take one step, and return the new `point`, `own` and `tracked`.
+
+        `own` is the evaluation on this group's rows, and `tracked` this peer's estimate of the
+        evaluation on all rows.
+        """
         if self._fit.rule == "plain":
             mean = yield from self._mix_evaluations(point)
             return point - step * mean[:-1], own, mean
@@ -428,7 +436,7 @@ class Leader:
         return mean
 
     def _mix(self, array: Array) -> Program[Array]:
-        """Replace an array by its neighbourhood's weighted mean, as often as the graph requires."""
+        """Take the weighted mean of an array and the neighbours' arrays, `_n_mixings` times."""
         for _ in range(self._n_mixings):
             array = self._weights @ (yield from self._exchange_arrays(array))
         return array

@@ -43,7 +43,8 @@ from dask_dml.linear_model._objective.step_rule import (
 
 # Derivatives of the loss are clipped to this magnitude, as in scikit-learn.
 _MAX_DERIVATIVE = 1e12
-# A scale below this is multiplied into `theta`, as in scikit-learn, before `theta` can overflow.
+# Once `scale` falls below this, it is multiplied into `theta` and reset to 1, as in scikit-learn.
+# Otherwise `theta` could overflow.
 _MIN_SCALE = 1e-9
 # Rows are visited in random order, so every cache line of a row is prefetched this many rows ahead.
 _ROWS_AHEAD = 8
@@ -85,7 +86,7 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
     if kind == LOG:
         margin = y * score
         tail = exp(-abs(margin))
-        # A single division yields both reciprocals, as in `_loss.kernels`.
+        # One division gives both ``1 / (1 + tail)`` and ``1 / (2 + tail)``, as in `_loss.kernels`.
         one, two = 1.0 + tail, 2.0 + tail
         inverse = 1.0 / (one * two)
         loss, near = twice_artanh(tail * (one * inverse)), two * inverse
@@ -200,8 +201,8 @@ def _run_steps(
     n_averages, n_l1_tables = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
     theta_sum, velocity = state[n_averages], state[len(state) - 1]
     l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
-    # For averaged SGD, the sum of the coefficients over all steps is
-    # ``scale_sum * theta - missed``.
+    # Averaged SGD needs the sum of the coefficients over all steps. Since the last flush, that sum
+    # is ``scale_sum * theta - missed``: `missed` removes each change from the steps before it.
     scale, scale_sum, eta = 1.0, 0.0, rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))

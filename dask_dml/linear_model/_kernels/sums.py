@@ -187,8 +187,8 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
-    # Panels may be larger than the data. The padding is zero or has zero residuals, so it adds
-    # nothing to the sums.
+    # The panels may have more rows and columns than the data. Spare columns are zero, and spare
+    # rows have zero residuals, so neither adds to the sums.
     panels = _panels(1 if is_wide else n_panels, max_rows)
     scaled = _panels(n_panels if len(grams) else 0, max_rows)
     last = np.zeros(LANES)
@@ -354,7 +354,10 @@ def _fill_and_score(
 
 @inlined
 def _n_fast(X: Any, start: int, m: int) -> int:
-    """Return how many of the m rows, in groups of eight, allow vector loads within `X`'s bounds."""
+    """Return how many of the m rows from `start` can be read by SIMD loads without overrunning `X`.
+
+    The count is rounded down to a multiple of eight.
+    """
     n_columns = X.shape[1]
     return int(min(m, (X.size - LANES) // n_columns - start) // LANES * LANES)
 
@@ -379,7 +382,10 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
 
 @inlined
 def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
-    """Return the flat offsets of four rows, repeating the last of the m rows beyond the end."""
+    """Return the flat offsets of four consecutive rows, the first of which is ``start + i``.
+
+    Rows past the sub-block's last row, ``start + m - 1``, get that row's offset.
+    """
     first, last = start + i, start + m - 1
     return (
         first * n_columns,

@@ -46,8 +46,8 @@ _BAND = 64
 class CodedGram(SumRecord):
     """Compact sums for categorical data, expanded to a Gram matrix after all blocks are added.
 
-    The Gram matrix has an entry for every pair of columns, whereas these sums only cover pairs that
-    can be non-zero in the same row. With many categories, they are much smaller.
+    The Gram matrix has an entry for every pair of columns. `tables` only covers the pairs that can
+    be non-zero in the same row, so it is much smaller when there are many categories.
     """
 
     tables: dict[tuple[int, int], Array]  # one per pair of outputs; see `_matrix.kernels.codes`
@@ -79,8 +79,8 @@ class Statistics(SumRecord):
     loss: float  # weighted sum of losses
     gradient: Array  # gradient of that sum, shape (K, q)
     gram: Array | None  # Hessian of that sum, ordered by output, shape (K * q, K * q)
-    # Gradient of the penalised objective multiplied by the inverse of the preconditioner, shape (K,
-    # q).
+    # The objective's gradient (including the penalty), multiplied by the inverse of the
+    # preconditioner. The shape is (K, q).
     preconditioned: Array | None = None
     # For categorical data, this replaces `gram` until all blocks are added; see `with_gram`.
     coded: CodedGram | None = None
@@ -172,14 +172,14 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     shift, center = split_center(rows, request.center)
     evaluate = make_loss_evaluator(request.loss)
     loss_sum = 0.0
-    # The last row corresponds to a column of ones, so it accumulates the sum of the pointwise
-    # gradients.
+    # The last row of `gradient` belongs to a column of ones, so it accumulates the sum of the
+    # pointwise gradients.
     gradient = np.zeros((n_columns + 1, n_outputs))
     # Evaluating the loss on zero rows reveals which pairs of outputs need a Gram matrix.
     empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
     grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
-    # These accumulate the terms for `LossTerms.width_column`: its Gram entries with the other
-    # columns (`across`) and with itself (`square`), and its gradient entry (`slope`).
+    # `LossTerms.width_column` acts as an extra feature. `across` sums its Gram entries with the
+    # other columns, `square` its diagonal Gram entry, and `slope` its gradient entry.
     across, square, slope = np.zeros((n_columns + 1, 1)), 0.0, 0.0
     for span, part, raw_prediction in score_parts(rows, theta, shift, center):
         terms = evaluate(raw_prediction, target[span], request.order)

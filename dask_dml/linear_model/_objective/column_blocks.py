@@ -4,10 +4,10 @@ Such data is evaluated in three phases; see `_engine.query`. Workers exchange on
 ("scores") and pointwise gradients ("residuals"), one number per row and output. Up to rounding, the
 result is the same as for unsplit rows.
 
-Each block of the block-diagonal preconditioner stays on the worker that holds its columns. A column
-block forms the Hessian of the objective with respect to its own coefficients, one output at a time,
-and factorises it. From then on it returns its slice of the gradient, both as is and multiplied by
-the inverse of that Hessian. Neither the Hessian nor its factor is ever sent to another process.
+The preconditioner is block-diagonal. For each output, the worker that holds a column block forms
+and factorises the objective's Hessian with respect to the coefficients of those columns. In later
+rounds, the worker returns its slice of the gradient twice: unchanged, and multiplied by the inverse
+of that Hessian. Neither the Hessian nor its factor is ever sent to another process.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _RIDGE = 1e-10
 
 @dataclass(frozen=True, slots=True)
 class PhaseQuery(EncodedQuery[Any]):
-    """A query on data whose columns are split into blocks; see `Query.keeps_parts`."""
+    """Wraps the `Phases` in `whole` as a query. See `Query` for `keeps_parts`."""
 
     whole: Phases[Any]
     keeps_parts: bool = False
@@ -96,7 +96,7 @@ class StatisticsPhases:
         return slice(*self.edges[column_block : column_block + 2])
 
     def _center(self, column_block: int) -> Array | None:
-        """Return the centre of a column block's p_c columns, or None if it is all zeros."""
+        """Return the values to subtract from a column block's columns, or None if all are zero."""
         center = self.request.center[self._columns(column_block)]
         return center if np.any(center) else None
 
@@ -131,10 +131,12 @@ class ScoresPhase(Phase):
 class LossPhase(Phase):
     """Computes the loss and each row's weighted pointwise gradient (its residual).
 
-    `intercepts` has shape (K, 1), or (K, 0) if the model has no intercept. The returned sums hold
-    the gradient with respect to the intercepts only. The intercepts are treated as a separate
-    column block, which is preconditioned with `hessian`, shape (K, 1). `slope` is the gradient of
-    the penalty divided by the total number of rows.
+    The gradient in the returned sums covers only the intercepts. It is also preconditioned if
+    `slope` and `hessian` are given.
+
+    - `intercepts`: shape (K, 1), or (K, 0) if the model has no intercept.
+    - `slope`: the penalty's gradient for the intercepts, divided by the total number of rows.
+    - `hessian`: the objective's second derivative for each intercept, shape (K, 1).
     """
 
     loss: Loss
@@ -174,7 +176,10 @@ class LossPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class GradientPhase(Phase):
-    """Computes a column block's slice of the gradient, shape (K, p_c), from residuals (n, K)."""
+    """Computes one column block's slice of the gradient from the residuals of shape (n, K).
+
+    The result has shape (K, p_c), where p_c is the number of columns in the block.
+    """
 
     center: Array | None
     share: float = 1.0
@@ -239,8 +244,8 @@ def _take_sample(X: BlockMatrix, share: float, draw: int) -> BlockMatrix:
 class HessianSums(SumRecord):
     """The diagonal blocks of the loss's Hessian, summed over rows.
 
-    `intercept_hessian` has shape (K,), and `grams` has one array of shape (K, p_c, p_c) per column
-    block.
+    - `intercept_hessian`: the second derivative for each intercept, shape (K,).
+    - `grams`: one array of shape (K, p_c, p_c) for each column block of p_c columns.
     """
 
     intercept_hessian: Array
@@ -296,8 +301,8 @@ class PointwiseHessianPhase(Phase):
 class GramPhase(Phase):
     """Computes ``(X - center).T @ diag(hessian[:, k]) @ (X - center)`` for each output k.
 
-    The pointwise hessians have shape (n, K) and must be non-negative. The result has shape (K, p_c,
-    p_c).
+    `hessian` holds the pointwise hessians, shape (n, K), which must be non-negative. For a column
+    block of p_c columns, the result has shape (K, p_c, p_c).
     """
 
     center: Array | None
@@ -382,10 +387,11 @@ class PreconditionedPhases(StatisticsPhases):
 
 @dataclass(frozen=True, slots=True)
 class PreconditionedGradientPhase(Phase):
-    """Computes a column block's slice of the gradient, plain and preconditioned: (2, K, p_c).
+    """Computes a column block's slice of the gradient, both plain and preconditioned.
 
-    `slope` is the gradient of the penalty divided by the total number of rows. The column block
-    fills in `factor` with its own Cholesky factor before the phase runs.
+    The two slices are stacked into shape (2, K, p_c), for a block of p_c columns. `slope` is the
+    gradient of the penalty divided by the total number of rows. Before the phase runs, the worker
+    sets `factor` to the Cholesky factor that it holds for these columns.
     """
 
     center: Array | None

@@ -83,7 +83,8 @@ class RunningFolds(NamedTuple):
         return folds
 
 
-# A block's folds are either a rule, or one explicit fold index per row from the user's splits.
+# The folds of a block's rows: either `RunningFolds`, which derives them from the row positions, or
+# an array with one fold index per row, taken from the user's splits.
 BlockFolds = RunningFolds | NDArray[np.intp]
 
 
@@ -248,7 +249,10 @@ class FoldStatistics(SumRecord):
         return self.training(len(self.folds))
 
     def training(self, held_out: int) -> Statistics:
-        """Sum all folds except one; subtracting that fold from the total would be less precise."""
+        """Return the sums over all folds except `held_out`.
+
+        The folds are added up, because subtracting one fold from the total would be less precise.
+        """
         return self.add_folds([k for k in range(len(self.folds)) if k != held_out])
 
     def add_folds(self, numbers: Iterable[int]) -> Statistics:
@@ -391,7 +395,10 @@ class F1(Metric):
 
 @dataclass(frozen=True, slots=True)
 class NegativeSquaredError(Metric):
-    """Negative weighted sum of squared errors, divided by ``n_rows`` or else the total weight."""
+    """Negative weighted sum of squared errors, divided by ``n_rows``.
+
+    If ``n_rows`` is None, the sum is divided by the total sample weight instead.
+    """
 
     n_rows: int | None = None
 
@@ -442,7 +449,10 @@ class ScoredRows(SumRecord):
 
 @dataclass(frozen=True, slots=True)
 class AreaUnderCurve(Metric):
-    """The area under a curve, which depends on ranking all rows and cannot be built from sums."""
+    """Area under the ROC or precision-recall curve.
+
+    It depends on the ranking of all rows, so it is computed from `ScoredRows` and not from sums.
+    """
 
     name: str  # name of the function in `sklearn.metrics`
 

@@ -39,9 +39,11 @@ class StepRequest(EncodedQuery[StepSums]):
     validation_fraction: (
         float  # fraction of the rows that are set aside to compute the validation loss
     )
-    # The SGD state has shape (S, K, p + 1). `state[0]` holds the parameters, with one row per
-    # output and the intercept last. If the rule needs them, it is followed by the running sum for
-    # averaged SGD, the cumulative L1 penalty applied so far, and the previous step (for momentum).
+    # The SGD state, shape (S, K, p + 1). `state[0]` holds the parameters, with one row per output
+    # and the intercept last. Up to three more entries follow, each only if `rule` needs it:
+    # - the running sum of the parameters, for averaged SGD;
+    # - the cumulative L1 penalty applied so far;
+    # - the previous step, for momentum.
     state: Array
     # This request covers the step numbers from `start` up to but excluding `stop`, counted over all
     # blocks. The learning rate depends on the step number.

@@ -15,8 +15,8 @@ from dask_dml._utils.typing import Array
 def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
     """List the pairs of outputs that each need their own Gram matrix.
 
-    If the outputs are not coupled, each is paired only with itself. See `add_pair` for coupled
-    outputs.
+    Uncoupled outputs give the pairs (k, k). Coupled outputs, as in the multinomial loss, give the
+    pairs (k, j) with j < k; `add_pair` explains why.
     """
     if not is_coupled:
         return [(k, k) for k in range(n_outputs)]

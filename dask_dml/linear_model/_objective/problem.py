@@ -52,9 +52,9 @@ class Problem:
     summary: DataSummary  # data summary of all blocks
     fit_intercept: bool  # without an intercept, the features are not centred
     # If True, all features get the same scale, so that the minimum-norm point corresponds to the
-    # minimum-norm coefficients. This scaling is always used when there are fewer samples than
-    # features and the penalty is smooth, because it keeps the gradients in the row space of X,
-    # where the Hessian is much better conditioned.
+    # minimum-norm coefficients. Even if False, a common scale is used for a smooth penalty with
+    # fewer samples than features. The gradients then stay in the row space of X, where the Hessian
+    # is much better conditioned.
     isotropic: bool = False
     # Adds ``intercept_strength / 2 * intercept^2`` to the penalty. If this is non-zero, the
     # features are not centred.
@@ -139,10 +139,11 @@ class Problem:
         return np.ascontiguousarray(self.remove_shifts(theta) * self.scale).ravel()
 
     def remove_shifts(self, theta: Array) -> Array:
-        """Subtract the mean over the outputs from coefficients of shape (..., K, q).
+        """Subtract the mean over the K outputs from `theta`, shape (..., K, q).
 
-        A shift common to all outputs leaves a shift-invariant loss unchanged but increases the
-        penalty. For other losses, the coefficients are returned as they are.
+        This applies only to a shift-invariant loss, such as the multinomial. Such a shift leaves
+        the loss unchanged and minimises the L2 penalty. Coefficients with an L1 penalty are not
+        shifted.
         """
         if not self.loss.shift_invariant:
             return theta
@@ -220,17 +221,17 @@ class Problem:
         hessian /= scale[:, None, None]
         hessian /= scale
         if self.loss.shift_invariant:
-            # Shifting all outputs equally does not change the loss, and points and gradients have
-            # no component in that direction. Giving the Hessian a curvature of one along it keeps
-            # Newton steps free of that component too. Coefficients with an L1 penalty are excluded,
-            # because that penalty does depend on the shift.
+            # Shifting all outputs equally does not change the loss, so the Hessian can be singular
+            # in that direction. Adding a curvature of 1 there is harmless: gradients have no
+            # component in that direction, so Newton steps have none either. Coefficients with an L1
+            # penalty are excluded, because their best shift need not be zero.
             free = indices[self._n_fixed :]
             hessian[:, free, :, free] += 1.0 / n_outputs
         return hessian.reshape((n_outputs * n_terms,) * 2)
 
     @property
     def _n_fixed(self) -> int:
-        """The number of leading coefficients that must not be shifted, due to an L1 penalty."""
+        """The number of leading terms that `remove_shifts` skips: p with an L1 penalty, else 0."""
         return len(self.center) if self.penalty.absolute else 0
 
     @property
@@ -249,7 +250,10 @@ class Problem:
 
     @property
     def weights_below_zero(self) -> Array:
-        """The L1 weights for negative coordinates, shape (d,); inf enforces non-negativity."""
+        """The L1 weight of each coordinate when it is negative, shape (d,).
+
+        The weight is inf for coefficients that are constrained to be non-negative.
+        """
         weights = self.absolute_weights
         if self.penalty.is_positive:
             weights.reshape(-1, self.n_terms)[:, : len(self.center)] = np.inf
@@ -257,7 +261,7 @@ class Problem:
 
     @property
     def row_extent(self) -> Array:
-        """Upper bounds on the absolute centred feature values, in solver scaling, shape (q,)."""
+        """Upper bounds on ``abs(x - center) / scale`` over all rows, for each term, shape (q,)."""
         bound = np.maximum(self.summary.upper - self.center, self.center - self.summary.lower)
         if self.fit_intercept:
             bound = np.append(bound, 1.0)
@@ -265,7 +269,10 @@ class Problem:
 
     @property
     def implied_extent(self) -> Array:
-        """Magnitudes of sparse data's implicit zeros after centring and scaling, shape (q,)."""
+        """The magnitude of an unstored zero of sparse data after centring and scaling, shape (q,).
+
+        This is ``abs(center) / scale`` for the features of sparse data, and 0 otherwise.
+        """
         implied = np.zeros(self.n_terms)
         if self.summary.longest_row:
             implied[: len(self.center)] = np.abs(self.center)
@@ -273,7 +280,7 @@ class Problem:
 
     @property
     def offsets(self) -> Array | None:
-        """The feature means, in units of the intercept's coordinate, shape (p,).
+        """The feature means in solver coordinates, ``mean * scale[-1] / scale[:-1]``, shape (p,).
 
         None if the features are already centred, or if there is no unpenalised intercept to absorb
         the means.
@@ -297,7 +304,10 @@ class Problem:
 
     @property
     def convexity(self) -> Array:
-        """The diagonal of a diagonal matrix that bounds the Hessian from below, shape (d,)."""
+        """The L2 penalty's curvature in each coordinate, shape (d,).
+
+        ``diag(convexity)`` is a lower bound on the objective's Hessian.
+        """
         return np.tile(self._strengths / self.scale**2, self.loss.n_outputs)
 
     @property
@@ -310,9 +320,10 @@ class Problem:
 
     @property
     def free_directions(self) -> Array:
-        """An orthonormal basis for the f directions of the unpenalised intercepts, shape (f, d).
+        """An orthonormal basis of the directions that change only unpenalised intercepts.
 
-        Directions along which the objective is constant are omitted.
+        There is one row of length d per direction. For a shift-invariant loss, the direction that
+        shifts all intercepts equally is omitted, because the objective is constant along it.
         """
         n_outputs, n_terms = self.loss.n_outputs, self.n_terms
         if not self.fit_intercept or self.intercept_strength > 0.0:

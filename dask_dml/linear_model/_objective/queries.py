@@ -43,15 +43,15 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.request import Request
 
-# Each block is centred on the mean of this many leading rows, so that its moments take only one
-# pass.
+# A block is centred on the mean of this many leading rows. Using the exact mean would take an extra
+# pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
 # Fraction of the rows that the trimmed mean discards at each end.
 _TRIM_FRACTION = 0.25
-# A block disagrees if the distance of its gradient from the trimmed mean is more than this many
-# times the median distance. In simulations with four or more equal blocks, this happened by chance
-# in at most 3 of 2,000 fits with two coefficients, and never with five coefficients.
+# A block disagrees with the others if its gradient is more than this many times as far from the
+# trimmed mean as the median block's. In simulations with four or more equal blocks, false alarms
+# occurred in at most 3 of 2,000 fits with two coefficients, and in none with five coefficients.
 _DISAGREEMENT_FACTOR = 10.0
 _MIN_BLOCKS = 4
 # Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
@@ -137,7 +137,8 @@ def block_moments(
     products, column_sums = np.zeros((size, size)), np.zeros(size)
     total = 0.0
     for number, (each, shift) in enumerate(zip(targets, shifts, strict=True), start=n_columns):
-        # Using the shift as the intercept centres the target without copying it.
+        # With `shift` as the intercept, the residual is ``shift - y``, which centres the target
+        # without copying it.
         theta = np.append(np.zeros(n_columns), shift)[None]
         request = Request(SquaredLoss(), theta, center, 2 if number == n_columns else 1)
         sums = block_statistics(request, X, each, weight)
@@ -302,10 +303,12 @@ def detect_disagreeing_blocks(sums: PerBlockSums, scale: Array) -> NDArray[np.in
 def add_trimmed(sums: PerBlockSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
     """Estimate the sum over all blocks from trimmed means of the blocks' per-row averages.
 
-    Blocks that disagree are excluded entirely; see `detect_disagreeing_blocks`. The gradient is
-    trimmed in the eigenbasis of the Hessian. With collinear features, every block's gradient is
-    zero along some eigenvectors, so the estimate is zero there too. Trimming feature by feature
-    would introduce an error in those directions, where there is no curvature to limit the step.
+    The blocks listed in `disagreeing` are excluded entirely; see `detect_disagreeing_blocks`.
+
+    If the sums include a Hessian, the gradient is trimmed in the Hessian's eigenbasis. With
+    collinear features, every block's gradient is zero along some eigenvectors, so the estimate is
+    zero there too. Trimming feature by feature would introduce an error in those directions, where
+    there is no curvature to limit the step.
     """
     blocks = [each for n, each in enumerate(sums.blocks) if each.n_rows and n not in disagreeing]
     rows = np.array([block.n_rows for block in blocks], dtype=np.float64)
@@ -352,8 +355,8 @@ class Likelihood:
     # Coefficients of the centred features, followed by the intercept if there is one, shape (K, q).
     theta: Array
     center: Array  # shape (p,)
-    # Expected Hessian of the summed loss (the Fisher information), ordered by output, shape (K * q,
-    # K * q).
+    # The Fisher information: the expected Hessian of the summed loss, ordered by output. The shape
+    # is (K * q, K * q).
     information: Array
     # Summed loss of this model and of the null model, which has no features.
     loss_sum: float
@@ -370,8 +373,9 @@ class Likelihood:
 class ExpectedHessian(Loss):
     """Wraps a loss and replaces its hessian with the expected hessian, as in Fisher scoring.
 
-    The gradient sums to zero at the optimum and is not needed. For the gamma and Tweedie losses,
-    whose dispersion is estimated, its slot carries the squared Pearson residuals instead.
+    The gradient is not needed, because it sums to zero at the optimum. For the gamma and Tweedie
+    losses, `LossTerms.gradient` instead holds the squared Pearson residuals, from which the
+    dispersion is estimated.
     """
 
     loss: Loss

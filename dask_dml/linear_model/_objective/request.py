@@ -31,8 +31,8 @@ class Ask(NamedTuple):
     terms: NDArray[np.intp] | None = None
     # Precision used to compute the Hessian. float32 is enough for a preconditioner.
     gram_dtype: GramDtype = np.float64
-    # If given, the gradient is also preconditioned with the diagonal blocks of the Hessian at this
-    # point, shape (d,).
+    # If given, the point at which to form the block-diagonal `Preconditioner`, shape (d,). The
+    # evaluation then includes the preconditioned gradient.
     preconditioner_point: Array | None = None
     draw: int = 0  # seed offset for subsampling; the same value selects the same rows
 
@@ -59,10 +59,10 @@ class Ask(NamedTuple):
 
 @dataclass(frozen=True)
 class Preconditioner:
-    """The point and the factors that define a block-diagonal preconditioner.
+    """The values that define a block-diagonal preconditioner.
 
-    There is one diagonal block per output and column block. It is the Hessian of the objective with
-    respect to those coefficients only.
+    There is one diagonal block for each output and column block. A diagonal block is the Hessian of
+    the objective with respect to that output's coefficients for those columns.
     """
 
     theta: Array  # coefficients at which the Hessian is evaluated, as in `Request`, shape (K, q)
@@ -80,13 +80,13 @@ class Request(EncodedQuery[Statistics]):
     """Query for the loss and its derivatives at one point, summed over each block's rows."""
 
     loss: Loss
-    # Coefficients of the centred features, shape (K, q). They are followed by the intercept, if
-    # there is one, and then by a 0 if the loss has a width.
+    # One row per output, shape (K, q). A row holds the coefficients of the centred features, then
+    # the intercept if there is one, then a placeholder 0 if `loss.has_width`.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)
-    # See `Ask` for the next three fields. Sums over a subsample are scaled up to estimate the sums
-    # over all rows. Multiplying a subsampled Gram matrix by `lower_bound_factor` gives a lower
-    # bound on the full one.
+    # See `Ask` for `order`, `share` and `gram_share`. Sums over a subsample are scaled up to
+    # estimate the sums over all rows. To bound the full Gram matrix from below, multiply the
+    # estimate by `_matrix.sampling.lower_bound_factor`.
     order: int
     share: float = 1.0
     gram_share: float = 1.0

@@ -10,8 +10,8 @@ import numpy as np
 from dask_dml._utils.typing import Array
 
 LOG, HINGE, SQUARED_HINGE, HUBER, INSENSITIVE, SQUARED_INSENSITIVE = range(6)
-# Maps scikit-learn's loss names to (kind, width). A width of None means that the estimator's
-# `epsilon` parameter is used.
+# Maps scikit-learn's loss names to the values of `StepRule.loss` and `StepRule.width`. A width of
+# None stands for the estimator's `epsilon` parameter.
 LOSSES: dict[str, tuple[int, float | None]] = {
     "log_loss": (LOG, 0.0),
     "hinge": (HINGE, 1.0),

@@ -48,8 +48,8 @@ class SolverChain(Generic[A, B]):
     first: Minimiser[A]
     second: Minimiser[B]
     tol: float  # the second solver is skipped if the first reaches this relative gap
-    # Stopping reasons of the first solver that trigger the second. Callers add `MAX_ITER` if the
-    # second solver only bounds the gap.
+    # The second solver runs only if the first stops for one of these reasons. Callers add
+    # `MAX_ITER` if the second solver only bounds the gap and takes no steps.
     after: frozenset[str] = frozenset({CONVERGED})
     label: str = ""  # name of the chain; defaults to the first solver's name
 
@@ -101,21 +101,21 @@ WIDE = 150  # from this many coordinates up, a full Hessian costs more than seve
 # `_ROWS_PER_COORDINATE` rows per coordinate.
 _HESSIAN_COORDINATES = 2000
 _ROWS_PER_COORDINATE = 20
-# A subsampled Hessian is inaccurate for a *rare* feature: one that is nonzero in fewer than
-# `_MIN_NONZERO_ROWS` rows of the subsample. This matters only if the loss has
-# `_LOSS_TO_PENALTY_RATIO` times the curvature of the penalty along the feature, and if there are
-# more than `_MAX_RARE_FEATURES` of them, which is more than quasi-Newton updates can correct.
+# A subsampled Hessian is inaccurate for a *rare* feature, which meets two conditions:
+# - it is nonzero in fewer than `_MIN_NONZERO_ROWS` rows of the subsample;
+# - along it, the loss has over `_LOSS_TO_PENALTY_RATIO` times the curvature of the penalty.
+# Quasi-Newton updates can make up for at most `_MAX_RARE_FEATURES` rare features.
 _MIN_NONZERO_ROWS = 3.0
 _LOSS_TO_PENALTY_RATIO = 30.0
 _MAX_RARE_FEATURES = 10
 # With rare features, Newton's method is faster than L-BFGS up to this many coordinates.
 _RARE_COORDINATES = 3000
 # If sparse or categorical rows store at most this many values, a full Hessian costs only a few
-# gradients. It is then computed on all rows in every round.
+# gradients. The Hessian is then computed on all rows in every round.
 _FEW_VALUES = 60
-# A subsample is solved first only if a full Hessian takes at least this factor times d^3
-# multiplications. Otherwise, factorising the subsample's Hessians would take longer than the rounds
-# that the warm start saves.
+# With d coordinates, a subsample is solved first only if a full Hessian takes at least
+# ``_HESSIAN_TO_CHOLESKY_RATIO * d**3`` multiplications. Otherwise, factorising the subsample's
+# Hessians would take longer than the rounds that the warm start saves.
 _HESSIAN_TO_CHOLESKY_RATIO = 0.25
 # Limit on how much one coefficient's step may change a score. A change of 4 takes a probability
 # from 2 % to 50 %.
@@ -138,11 +138,11 @@ _DENSE_FRACTION = 0.01
 # intercept.
 _CERTIFYING_PASSES = 5
 # With d coordinates, forming the Hessians, factorising them and computing their eigenvalues takes
-# about as long as a pass over this factor times d^2 rows. These values were calibrated on the
-# benchmarks `wide-independent` and `multinomial-independent`.
+# about as long as a pass over ``_EIGENVALUE_COST * d**2`` rows. The cost estimates were calibrated
+# on the benchmarks `wide-independent` and `multinomial-independent`.
 _EIGENVALUE_COST = 2.0
-# If no Hessian will certify the result, a first-order method runs until the penalty certifies the
-# gap, or until its own estimate of the gap is below `tol` times a factor in this range.
+# A bound on the gap from gradients alone is loose. If no Hessian will certify the result, a
+# first-order method therefore runs with `tol` multiplied by a factor in this range.
 _MAX_TOL_FACTOR, _MIN_TOL_FACTOR = 1e-3, 1e-7
 # The default `max_iter` suits Newton's method. L-BFGS needs more iterations, but each is cheaper.
 _DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
@@ -218,8 +218,12 @@ def choose_around_async(
 ) -> tuple[Minimiser[Any] | None, Minimiser[Any]]:
     """Choose the synchronous solvers that run before and after asynchronous training.
 
-    The first computes a warm start on a subsample, and is None for small data. The second certifies
-    the gap of a point near the optimum. See `choose_solver` for the parameters.
+    Returns two solvers:
+
+    - one that computes a warm start on a subsample, or None for small data;
+    - one that refines the result of asynchronous training and certifies its gap.
+
+    See `choose_solver` for the parameters.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
     n_rows, n_terms = problem.summary.n_rows, problem.n_terms
@@ -254,8 +258,8 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         return Choice(Newton(goal), why)
     if local_fraction or has_rows:
         by_hessians = SolverChain(sampled, Newton(goal), goal.tol)
-        # Either route certifies the result: from the Hessian's eigenvalues, or from a few more
-        # gradient passes. Compare their costs.
+        # The gap can be certified from the Hessian's eigenvalues or from a few more gradient
+        # passes. `is_slow` means that the eigenvalues would take longer.
         n_passes = _CERTIFYING_PASSES + len(problem.free_directions)
         is_slow = _EIGENVALUE_COST * d**2 > n_passes * n_rows
         is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
@@ -297,7 +301,7 @@ def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choic
 
 
 def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
-    """Build a solver for a fraction of the rows that stops at about their statistical error."""
+    """Build a solver for a subsample, with the subsample's statistical error setting `tol`."""
     steepness = problem.multiplier * problem.typical_hessian
     # Give each penalised coordinate at least as much ridge penalty as the curvature of one row.
     least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
@@ -377,8 +381,8 @@ def _relative_penalty_curvature(problem: Problem, goal: Goal) -> float:
     The smaller it is, the looser the bound on the gap that follows from strong convexity.
     """
     fraction = goal.convexity[goal.convexity > 0.0].min(initial=1.0)
-    # With fewer rows than terms, the loss has curvature in only as many directions as there are
-    # rows.
+    # With fewer rows than terms, the loss has curvature in only `n_rows` directions. Each of these
+    # is about ``n_terms / n_rows`` times as curved, so the penalty is weaker in comparison.
     return float(fraction * min(problem.summary.n_rows / problem.n_terms, 1.0))
 
 

@@ -1,10 +1,10 @@
 """Newton's method for all penalties and folds of a cross-validation at once.
 
-The per-fold sums at one point can be reused by every model: each adds up the sums of its training
-folds and its own penalty. All models therefore take their steps from a few shared points. The gap
-after each step is estimated, and only models with a large gap get further points. With an L1
-penalty, the steps are proximal Newton steps. A final round scores the models on their validation
-folds.
+There is one model per penalty and training set. A round evaluates the loss and its derivatives on
+each fold at a few *shared points*. Any model can take a Newton step from such a point, by adding up
+the sums of its training folds and its own penalty. With an L1 penalty, this is a proximal Newton
+step. Further points are evaluated only for models whose estimated gap is still too large. A final
+round scores the models on their validation folds.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class TrainingSet(NamedTuple):
 
     folds: tuple[int, ...]
     problems: Sequence[Problem]  # one per penalty, all with the same loss and centring
-    # If the features were standardised on this training split alone, these factors convert the
-    # coefficients of centred features into the ones that are penalised, shape (q,). None means 1.
+    # Set if the features were standardised on this training split alone, shape (q,). The penalty
+    # then applies to ``theta * scale``, where `theta` holds the coefficients of centred features.
     scale: Array | None = None
 
 
@@ -74,7 +74,8 @@ class JointState:
     decrease: Array  # predicted decreases of the next steps
     left: Array  # estimated relative gaps after these steps; nan if a step is too long to tell
     is_settled: NDArray[np.bool_]  # whether the model has converged up to rounding
-    is_alone: NDArray[np.bool_]  # whether the shared points did not help, so it needs its own
+    # Whether the shared points did not improve the model, so its own `trial` must be evaluated.
+    is_alone: NDArray[np.bool_]
     # Hessian of the total loss at a nearby point, shape (K * q, K * q). Distances between points
     # are measured in its norm.
     gram: Array
@@ -120,13 +121,17 @@ class GridState(State):
 class JointNewton(Solver[GridState]):
     """Fits the models of all penalties and folds together, then scores them in one round.
 
-    There is one model per penalty and training set. The models of training set k are scored on fold
-    k. The last training set contains all rows and is not scored; its solutions are useful shared
-    points because they lie close to all others. By default, each fold is the validation set once. A
-    single fold, which only least squares supports, means leave-one-out cross-validation of the
-    models fitted on all rows.
+    There is one model per penalty and training set. The models of training set k are scored on
+    fold k. By default, training set k consists of all other folds.
 
-    The history records the objective of the middle penalty, and in the last round that of the best.
+    The last training set contains all rows and is not scored. Its solutions lie close to those of
+    all other training sets, so they are good points for the other models to step from.
+
+    ``n_folds=1`` means leave-one-out cross-validation of the models fitted on all rows. Only least
+    squares supports it.
+
+    The history records the objective on all rows for the penalty in the middle of `problems`. The
+    last round records the objective for the best penalty instead.
     """
 
     problems: Sequence[Problem]  # one per penalty, all with the same loss, rows and centring
@@ -244,8 +249,8 @@ class JointNewton(Solver[GridState]):
             if np.isfinite(values[best]):
                 sums = training(best, rows)
                 step = self._step(problem, own[best], trial[number], sums, fraction, scale)
-            # Near the optimum, a Newton step from any point gets close to it. So a point is also
-            # better if it leaves a smaller gap after the step, even if its objective is not lower.
+            # Accept the point if its objective is lower, or if the Newton step from it leaves a
+            # smaller estimated gap. Near the optimum, that gap matters more than the objective.
             is_lower = step is not None and step.value < state.value[number]
             if step is not None and (is_lower or step.left < state.left[number]):
                 new.update_model(number, own[best], step)
@@ -264,7 +269,8 @@ class JointNewton(Solver[GridState]):
         center, least, intercepts = first.center, 0.0, np.zeros(len(theta))
         coef = theta
         if first.fit_intercept:
-            # Centre the features again: only exactly zero means decouple them from the intercept.
+            # The intercept decouples from the coefficients only if the feature means are exactly
+            # zero, so subtract the mean that remains after the first centring.
             total = gram[-1, -1]
             shift = gram[:-1, -1] / total
             gram = gram[:-1, :-1] - total * np.outer(shift, shift)
@@ -340,10 +346,14 @@ class JointNewton(Solver[GridState]):
         return concordance**2 * kurtosis * decrement2 / max(float(curvature), _TINY)
 
     def _plan(self, state: JointState, models: NDArray[np.intp]) -> tuple[list[Array], float]:
-        """Choose a few points so that each model is likely to be solved by a step from one of them.
+        """Choose the points to evaluate next for the unsolved `models`.
 
-        If a model is too far away to be solved in one step, another model's point will also do,
-        provided that it is closer than the error that the model's own step would leave.
+        Points are picked greedily among the models' trial points, until each model is covered or
+        the answer would be too large. A point covers a model in any of these cases:
+
+        - it is the model's own trial point;
+        - one Newton step from it is likely to solve the model;
+        - its distance from the model's trial point is within the error of that trial point.
 
         Returns the points and the fraction of the rows to use for the Hessian. The fraction keeps
         the sampling error below the gap that the steps leave anyway.
@@ -429,5 +439,9 @@ def _round_up_fraction(fraction: float) -> float:
 
 
 def _gap_after(change2: Any, decrement2: Any) -> Any:
-    """Estimate the gap after a step as ``error^2 / 2``, with ``error = change * decrement / 2``."""
+    """Estimate the gap after a Newton step as half its squared error in the Hessian norm.
+
+    `change2` is the squared change in scores, and `decrement2` the squared Newton decrement. The
+    squared error is ``change2 * decrement2 / 4``.
+    """
     return change2 * decrement2 / 8.0

@@ -45,7 +45,7 @@ class LocalSample:
 
 
 class SampledSums(Executor):
-    """Runs requests on the local subsample if they ask for exactly its fraction of the rows."""
+    """Answers a `Request` in this process if its `share` equals the local subsample's fraction."""
 
     def __init__(self, inner: Executor, sample: LocalSample) -> None:
         super().__init__(inner)
@@ -69,8 +69,8 @@ class PreconditionedSums(Executor):
         super().__init__(inner)
         self._edges = inner.source.columns.edges
         self._parts = getattr(inner, "parts", None)  # only distributed executors have this
-        # These hold the current preconditioner's digest and, in a local fit, each column block's
-        # factor.
+        # `_name` is the current preconditioner's digest, and `_curvature` the Hessian of the
+        # intercepts. In a local fit, `_factors` holds the factorised Hessian of each column block.
         self._name, self._curvature = "", np.empty(0)
         self._factors: tuple[Array, ...] = ()
 
@@ -194,7 +194,7 @@ def blaming_workers(
 ) -> Iterator[None]:
     """Convert a `NotFiniteError` into a `FitError` that names the faulty workers.
 
-    If no worker is at fault, the message is raised as the error type `otherwise`.
+    If no worker is at fault, an error of type `otherwise` is raised with the original message.
     """
     try:
         yield

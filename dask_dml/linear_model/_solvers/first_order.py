@@ -36,9 +36,9 @@ from dask_dml.linear_model._solvers.protocol import (
 # pairs need only 20 to 50 % of the rounds that 10 pairs need.
 _MIN_PAIRS, _MAX_PAIRS = 10, 100
 PATIENCE = 20  # a solver stops after this many consecutive steps without measurable progress
-# Estimating the condition number takes at least `_MIN_PAIRS_FOR_CONDITION` curvature pairs, so the
-# solver stays on a subsample until it has that many. On the full data, where more steps reveal more
-# extreme curvatures, the estimate may exceed `max_condition` by the factor `_CONDITION_SLACK`.
+# Estimating the condition number takes at least `_MIN_PAIRS_FOR_CONDITION` curvature pairs, so
+# `LBFGS` stays on a subsample until it has that many. Further steps on the full data reveal more
+# extreme curvatures, so there the estimate may reach ``_CONDITION_SLACK * max_condition``.
 _MIN_PAIRS_FOR_CONDITION = 5
 _CONDITION_SLACK = 3.0
 
@@ -52,10 +52,8 @@ class QuasiNewtonState(LineState):
     steps: Array
     changes: Array
     n_trials: int = 0  # number of rejected trial points in the current line search
-    # Number of consecutive steps without measurable progress, and the estimate of the remaining
-    # decrease before those steps.
-    n_idle: int = 0
-    left: float = np.inf
+    n_idle: int = 0  # number of consecutive steps without measurable progress
+    left: float = np.inf  # estimate of the remaining decrease at the last step that made progress
 
     @classmethod
     def at(cls, point: Array, **others: Any) -> Self:
@@ -94,8 +92,9 @@ class QuasiNewtonState(LineState):
     def count_idle_steps(self, remaining: float, is_noise: bool) -> Self:
         """Count consecutive steps that neither lower the objective nor halve `remaining`.
 
-        Near the optimum, the decrease of the objective falls below its rounding error (`is_noise`).
-        The remaining decrease is estimated from the gradient, so it can still show progress.
+        `remaining` estimates how much the objective can still decrease. `is_noise` says that the
+        step's decrease is below the objective's rounding error, as happens near the optimum.
+        `remaining` comes from the gradient, so it can show progress even then.
         """
         if is_noise and not remaining < 0.5 * self.left:
             return replace(self, n_idle=self.n_idle + 1)
@@ -125,7 +124,7 @@ def append_latest(kept: Array, latest: Array) -> Array:
 class WolfeState(QuasiNewtonState):
     """State of a bisection line search for a step size that meets the weak Wolfe conditions."""
 
-    # These two step sizes bracket an acceptable one.
+    # The line search looks for an acceptable step size between `shortest` and `longest`.
     shortest: float = 0.0
     longest: float = np.inf
     preconditioned: Array | None = None  # preconditioned gradient at `point`, if any
@@ -143,9 +142,10 @@ W = TypeVar("W", bound=WolfeState)
 
 
 def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
-    """Choose another step size, or give up; return None if the trial meets the Wolfe conditions.
+    """Return None if the trial point meets the Wolfe conditions, and otherwise the next state.
 
-    The starting point of a fit is always accepted. This line search needs neither interpolation nor
+    That state has a new step size, or a stopping reason if too many trials have failed. The
+    starting point of a fit is always accepted. This line search needs neither interpolation nor
     nested evaluations (Lewis & Overton 2013).
     """
     if not np.isfinite(state.value):
@@ -300,8 +300,8 @@ class BlockNewtonState(WolfeState):
 
     preconditioned_changes: Array  # differences of preconditioned gradients, shape (m, d)
     metric_point: Array  # point at which the preconditioner was computed
-    # Total length of the steps since then, in the Hessian norm. Setting it to inf requests a new
-    # preconditioner at the next trial point.
+    # Total length of the steps since `metric_point`, in the Hessian norm. The value inf requests a
+    # new preconditioner at the next trial point.
     travelled: float = np.inf
     # Ratio of actual to predicted decrease for the latest step taken with a fresh preconditioner.
     quality: float = 1.0
@@ -446,9 +446,8 @@ class GradientDescent(Minimiser[GradientDescentState]):
         return _check_descent(self.goal, accepted, gradient, step)
 
 
-# Number of inner steps between two full passes, and the smallest step size before giving up.
-_INNER_STEPS = 20
-_MIN_STEP_SIZE = 1e-18
+_INNER_STEPS = 20  # number of mini-batch steps between two full passes
+_MIN_STEP_SIZE = 1e-18  # SGD gives up once its step size has fallen to this value
 # Kinds of evaluation: all rows at `current`, a mini-batch at `current`, or the same mini-batch at
 # the snapshot `point`.
 _ALL_ROWS, _CURRENT, _POINT = 0, 1, 2

@@ -65,8 +65,8 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         return NewtonStep(direction, decrement2, bound, np.inf)
     by_penalty = penalised_gap(evaluation, goal)
     extent = np.tile(goal.row_extent, len(hessian) // len(goal.row_extent))
-    # Raising the extents keeps them valid upper bounds, and keeps the scaled eigenvalues above
-    # rounding error.
+    # Raise very small entries of `extent`. They remain upper bounds on a row's entries, and the
+    # eigenvalues of the Hessian scaled by `extent` stay above rounding error.
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     square = bound_row_square(goal)
     needed = concordance**2 * square * decrement2
@@ -74,12 +74,13 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
     if square < len(goal.row_extent):
-        # After a short step, `contracted_gap` gives a bound with a smaller eigenvalue. This is only
-        # tried for sparse rows, because steps on dense rows are rarely short enough.
+        # After a short step, `contracted_gap` can bound the gap even if the smallest eigenvalue is
+        # below `needed`, so lower that threshold. Steps on dense rows are rarely short enough, so
+        # this is only done for sparse rows.
         needed *= min(change, 1.0) ** 2
     least = 0.0
-    # No eigenvalue bound can exceed the smallest diagonal entry, so skip the computation if that
-    # entry is already too small.
+    # The smallest eigenvalue is at most the smallest diagonal entry. If that entry does not exceed
+    # `needed`, the eigenvalue is too small to bound the gap, so computing it would be wasted.
     if (np.diagonal(hessian) / extent**2).min() > needed or goal.null is not None:
         least = bound_least_eigenvalue(hessian, extent, goal.null)
     if least <= 0.0:
@@ -144,10 +145,10 @@ def newton_direction(
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
     if np.linalg.norm(slope) > noise:
         if not is_quadratic and slope @ slope > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
-            # The point is so far from the optimum that misclassified rows have no curvature. Take a
-            # Polyak step, with zero as the lower bound on the objective. A smaller slope would come
-            # from features that are collinear up to their last digits, which do not justify large
-            # coefficients.
+            # The objective slopes along a direction without curvature, because the point is so far
+            # from the optimum that misclassified rows have none. Take a Polyak step along that
+            # direction, with zero as the lower bound on the objective. Tiny slopes are excluded:
+            # they come from nearly collinear features, and the step would give huge coefficients.
             solution = solution + flat @ slope * (evaluation.value / float(slope @ slope))
         return -solution / root, np.inf
     null = np.where(np.abs(flat) > tolerance, flat, 0.0) / root[:, None]
@@ -168,8 +169,8 @@ def _minimise_norm(
     lengths = np.linalg.norm(weights * null, axis=0)
     null = null[:, lengths > 0.0] / lengths[lengths > 0.0]
     start = 0.0 if point is None else point
-    # The second pass removes the rounding error of the first, which is large if the weights differ
-    # by orders of magnitude.
+    # The second iteration removes the rounding error of the first, which is large if the weights
+    # differ by orders of magnitude.
     for _ in range(2):
         end = weights[:, 0] * (start + direction)
         direction = direction - null @ scipy.linalg.lstsq(weights * null, end)[0]
@@ -199,10 +200,12 @@ def quadratic_gap(
 ) -> float:
     """Bound the relative gap of a least-squares problem after a step.
 
-    `evaluation` is taken at `point`, before the step, and includes the Hessian. `value` is the
-    predicted objective after the step, and `gap` the absolute bound there. The result is nan if
-    `value` is below the rounding error of the objective before the step. Another evaluation after
-    the step then provides the bound.
+    - ``evaluation``: taken at `point`, before the step; must include the Hessian.
+    - ``value``: the predicted objective after the step.
+    - ``gap``: the absolute bound on the gap after the step.
+
+    Returns nan if `gap` is not finite, or if `value` is below the rounding error of
+    `evaluation.value`. In the latter case, another evaluation after the step provides the bound.
     """
     predictions = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
     errors = len(point) * (4.0 * _EPS) ** 2 * (goal.target_square + predictions)
@@ -292,8 +295,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
         hessian[np.ix_(is_penalised, is_free)],
     )
     values, vectors = scipy.linalg.eigh(intercept_hessian)
-    # The intercept of a class with zero weight diverges. Along such a direction, the remaining
-    # curvature bounds the remaining decrease.
+    # The intercept of a class with zero weight diverges, which leaves a direction with almost no
+    # curvature. Handle such directions separately: `beyond` bounds the decrease along them.
     is_far = values <= 1e-11 * values[-1]
     slopes = np.abs(vectors[:, is_far].T @ gradient[is_free])
     extent = float(goal.row_extent[-1])
@@ -311,8 +314,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     whitened = (cross_terms @ root) / weight[:, None]
     row = float(np.linalg.norm(goal.row_extent[:-1] / weight[: n_terms - 1]))
     r = -float(np.log1p(-a))
-    # For small r the closed form suffers from cancellation, so use its series. The last factor
-    # bounds the truncated terms.
+    # For small r, ``expm1(r) - r`` suffers from cancellation, so use its series. The factor
+    # ``1 + r`` covers the omitted terms.
     curved = 0.5 * r**2 * (1.0 + r) if r < 1e-2 else float(np.expm1(r)) - r
     bent = float(np.linalg.norm(whitened)) / M + goal.self_concordance * row / M**2
     gradient_norm = (
@@ -324,7 +327,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
 def self_concordant_gaps(a: float) -> tuple[float, float]:
     """Bound the gap before and after a Newton step, in units of ``1 / M^2``; see `newton_step`.
 
-    `a` is M times the Newton decrement. Both bounds are inf unless ``a < 1``.
+    M is the self-concordance constant of the whole objective, and `a` is M times the Newton
+    decrement. Both bounds are inf unless ``a < 1``.
     """
     if not a < 1.0:
         return np.inf, np.inf
@@ -371,8 +375,8 @@ def contracted_gap(M: float, decrement: float, change: float) -> float:
     if not change < 10.0:
         return np.inf
     half = float(np.exp(0.5 * change))
-    # For a small change the closed form suffers from cancellation, so use its series. The last term
-    # also bounds the truncated ones.
+    # For a small `change`, ``expm1(change) - change`` suffers from cancellation, so use the series
+    # `short`. Its last term divides by 11 instead of 12, which covers the omitted terms.
     short = 0.5 * change * (1.0 + change / 3.0 + change**2 / 11.0)
     factor = short if change < 1e-2 else (float(np.expm1(change)) - change) / change
     gap, _ = self_concordant_gaps(M * half * half * factor * decrement)
@@ -384,10 +388,11 @@ def bound_decrease(
 ) -> float:
     """Bound how much a convex, L1-penalised objective can still decrease from a point.
 
-    `gradient` belongs to the smooth part, and `convexity` is a global diagonal lower bound on that
-    part's Hessian. `l1_weights` holds the L1 weight of each coordinate. `ceiling` is an upper bound
-    on the L1 penalty at the optimum. Losses and penalties are non-negative, so any value of the
-    objective will do.
+    - ``gradient``: the gradient of the objective without the L1 penalty.
+    - ``l1_weights``: the L1 weight of each coordinate.
+    - ``convexity``: a global diagonal lower bound on the Hessian.
+    - ``ceiling``: an upper bound on the L1 penalty at the optimum. Losses and penalties are
+      non-negative, so any value of the objective will do.
 
     The result is inf if a coordinate has a nonzero gradient but neither an L1 nor an L2 penalty.
     """
@@ -430,12 +435,15 @@ def _bound_by_scaling(
 
 @dataclass(frozen=True, kw_only=True)
 class GapCertificateState(SolverState):
-    """State of `GapCertificate`. The first three arrays have one row per evaluated point."""
+    """State of `GapCertificate`.
+
+    `values`, `gradients` and `offsets` have one row per evaluated point.
+    """
 
     values: Array
     gradients: Array
     offsets: Array  # offsets from `point`, in the basis of unpenalised directions
-    slopes: Array  # slopes of the averaged lower model along those directions
+    slopes: Array  # weighted mean of the evaluated gradients, in the same basis
     offset: Array  # offset of the next point to evaluate
     radius: float = 0.0  # distance of the next point from the weighted mean of earlier ones
 
@@ -444,9 +452,10 @@ class GapCertificateState(SolverState):
 class GapCertificate(Minimiser[GapCertificateState]):
     """Bounds the gap at the result of a first-order method, without moving the point.
 
-    Each evaluated point gives a lower model of the objective. Points are added along the
-    unpenalised ("free") directions until a weighted average of these models is flat along all of
-    them. See `docs/solvers.md`.
+    By convexity, each evaluated point gives a *lower model*: a function that never exceeds the
+    objective. More points are evaluated along the unpenalised ("free") directions, until a weighted
+    average of the models has zero slope along every free direction. The minimum of that average is
+    a lower bound on the optimal objective. See `docs/solvers.md`.
     """
 
     goal: Goal
@@ -479,8 +488,8 @@ class GapCertificate(Minimiser[GapCertificateState]):
             return replace(state, offset=nearer, radius=0.3 * state.radius)
         first = not np.isfinite(state.value)
         slopes = self.free @ evaluation.gradient
-        # The curvature is at most about 1, so a step of this length passes the minimum, or nearly
-        # reaches it.
+        # In solver coordinates the curvature is at most about 1, so the minimum along the free
+        # directions is at least about ``norm(slopes)`` away. Start at twice that distance.
         radius = 2.0 * float(np.linalg.norm(slopes)) if first else state.radius
         if float(slopes @ state.slopes) > 0.0:
             radius *= 2.0
@@ -586,8 +595,8 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
 def estimate_least_eigenvalue(factor: Array, extent: Array) -> float:
     """Estimate the smallest eigenvalue of a matrix by eight steps of inverse iteration.
 
-    `factor` is the matrix's lower Cholesky factor. Rows and columns of the matrix are first divided
-    by `extent`, shape (d,).
+    `factor` is the lower Cholesky factor of a matrix H, and `extent` has shape (d,). The estimate
+    is for the scaled matrix ``H / outer(extent, extent)``.
     """
     vector = np.ones(len(factor))
     norm = 1.0

@@ -39,7 +39,7 @@ class DescentProgress:
     n_iter_no_change: int  # stop once no output has made progress for this many epochs
     is_adaptive: bool  # whether to reduce the step size instead of stopping, until it is tiny
     eta: float  # current step size of the constant and adaptive schedules
-    best: Array | float = np.inf  # lowest monitored value so far, per output
+    best: Array | float = np.inf  # per output: lowest validation loss so far, else lowest objective
     n_stalled: Array | int = 0  # consecutive epochs without progress, per output
     # Objective after each epoch, averaged over the outputs.
     objectives: Array = field(default_factory=lambda: np.empty(0))
@@ -79,11 +79,9 @@ class DescentState(State):
 
     tables: Array  # parameters and optimiser state, laid out as in `StepRequest.state`
     clock: float  # index of the next step, counted over all blocks
-    # Progress of the current epoch: the index of its first step, the number of completed parts, and
-    # their summed losses, shape (K,).
-    began: float
-    n_parts: int = 0
-    losses: Array
+    began: float  # value of `clock` at the start of the current epoch
+    n_parts: int = 0  # rounds completed in this epoch; see `LocalDescent.divide_epoch`
+    losses: Array  # contribution of those rounds to the epoch's mean loss, shape (K,)
     progress: DescentProgress
 
 
@@ -91,8 +89,8 @@ class DescentState(State):
 class LocalDescent(Solver[DescentState]):
     """Runs SGD on all blocks in parallel, and averages their parameters after each round."""
 
-    # Template for all requests. Its `state` holds the initial parameters, and its `stop` the index
-    # of the first step.
+    # Template for all requests. `request.state` holds the initial parameters, and `request.stop`
+    # the index of the first step.
     request: StepRequest
     progress: DescentProgress
     max_local_steps: float  # maximum number of steps that a block takes between two averagings
@@ -130,7 +128,13 @@ class LocalDescent(Solver[DescentState]):
     def request_part(
         self, tables: Array, clock: float, eta: float, epoch: int, first: int, stride: int
     ) -> StepRequest:
-        """Build the request for steps on rows ``first::stride`` of each block, from `tables`."""
+        """Build the request for one round of SGD steps on rows ``first::stride`` of each block.
+
+        - ``tables``: the parameters and optimiser state to start from; see `StepRequest.state`.
+        - ``clock``: the index of the round's first step, counted over all blocks.
+        - ``eta``: the step size of the constant and adaptive schedules.
+        - ``epoch``: the number of completed epochs.
+        """
         return replace(
             self.request,
             rule=self.request.rule._replace(eta=eta),

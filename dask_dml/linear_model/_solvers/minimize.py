@@ -49,8 +49,9 @@ from dask_dml.linear_model._solvers.gap import (
 )
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
 
-# The gradients of the blocks are compared after this many rejected trial points, or if a
-# second-order method reaches `max_iter` after at least this many steps.
+# A faulty worker is suspected, and the blocks' gradients are compared, in two cases:
+# - the solver has rejected `_MAX_REJECTED` trial points;
+# - a second-order method reaches `max_iter` after at least `_MANY_STEPS` steps.
 _MAX_REJECTED = 10
 _MANY_STEPS = 50
 _NO_DESCENT = "no step lowers the objective"
@@ -91,8 +92,8 @@ class Minimisation(Solver[MinimisationState]):
     If ``compares_workers`` is set, the executor must support `Comparison` queries. ``steps`` are
     applied to every block before the first query.
 
-    ``last_hessian`` holds the last point at which the full Hessian was computed, and the evaluation
-    there, for the checks after the fit. It is too large to be part of the state.
+    The attribute ``last_hessian`` is the pair (point, evaluation) of the latest full Hessian, for
+    the checks after the fit. The Hessian is too large to be part of the checkpointed state.
     """
 
     def __init__(
@@ -247,10 +248,11 @@ _EPS = float(np.finfo(np.float64).eps)
 _MIN_SQUARE = float(np.finfo(np.float64).tiny)  # smaller squares are subnormal and lose precision
 # A fit whose objective is below this fraction of the explained variation counts as exact.
 _EXACT = 1e-12
-# Rounding the scores adds this much to the relative gap if they are 1e8 times as large as the
-# residuals.
+# If rounding the scores adds more than this to the relative gap, the advice is to centre the data.
+# That happens once the scores are about 1e8 times as large as the residuals.
 _NOTABLE = 1e-14
-# Divergence is tested at a point this many times as far out as the result of the fit.
+# To test for divergence, the objective is evaluated after a further step of up to `_FAR` times the
+# solution; see `_compute_flat_direction`.
 _FAR = 100.0
 _MAX_COORDINATES = 2000  # the information matrix is d x d, which takes 32 MB at this size
 
@@ -258,13 +260,13 @@ _MAX_COORDINATES = 2000  # the information matrix is d x d, which takes 32 MB at
 def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
     """Diagnose why an unpenalised fit has no certified gap, and certify it if possible.
 
-    There are two causes. If a hyperplane separates the classes, completely or in part, no row's
-    loss rises along its normal, so the objective decreases forever. The same happens if the counts
-    are all zero in some group of rows. The stopping reason then becomes `NO_OPTIMUM`.
+    There are two causes:
 
-    Alternatively, features are collinear, as in a one-hot encoding that drops no category. The
-    coefficients are then not unique, and the gap is bounded after excluding the directions that
-    change no score.
+    - No optimum exists, because the objective decreases forever. This happens if a hyperplane
+      separates the classes, completely or in part, or if the target counts are all zero in some
+      group of rows. The stopping reason then becomes `NO_OPTIMUM`.
+    - Features are collinear, as in a one-hot encoding that drops no category. The coefficients are
+      then not unique, and the gap is bounded after excluding the directions that change no score.
 
     This takes at most three passes, and none if there is a penalty or the gap is below ``tol``.
     """
@@ -331,7 +333,8 @@ def _compute_flat_direction(state: SolverState, hessian: Array) -> Array | None:
 def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState, str]:
     """Increase the gap of a fit by the effect of rounding its coefficients and intercept.
 
-    Also returns advice to show if the gap is still too large, naming the responsible columns.
+    Returns the updated solver state, and advice to show if the gap is too large. The advice names
+    the responsible columns, taken from `names`, if they can be identified.
     """
     problem, state = outcome.problem, outcome.state
     summary, penalty = problem.summary, problem.penalty
@@ -342,8 +345,8 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
         advice = f"column {column!r} is too small to be squared: multiply it by a large number"
         return replace(state, gap=np.nan), advice
     coef, intercept = problem.coefficients(state.point)
-    # If a feature or the target has a large mean, the scores are small differences of these large
-    # terms.
+    # A score includes the intercept and each coefficient times its feature's mean. If a feature or
+    # the target has a large mean, these terms are large and nearly cancel, which loses precision.
     parts = np.abs(np.column_stack([coef * summary.mean, intercept]))
     error = 2.0 * _EPS * float(np.linalg.norm(parts.sum(axis=1)))
     steepness = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
@@ -427,7 +430,9 @@ def _sum_terms(
 
 
 def _sum_squares(executor: Executor, outcome: Outcome) -> tuple[float, tuple[Any, ...]]:
-    """Derive the least-squares sums from the last Hessian, which determines a quadratic.
+    """Derive the sums for least-squares standard errors from the last evaluated Hessian.
+
+    The objective is quadratic, so one evaluation with a Hessian gives its value at any point.
 
     Returns the number of extra passes that were needed, and the sums for a `Likelihood`.
     """

@@ -109,9 +109,10 @@ class Newton(Minimiser[LineState]):
 class SampleNewton(Newton):
     """Newton's method on a subsample, to compute a warm start for another solver.
 
-    The subsample's sums are not scaled up to all rows, and the ridge penalty in `goal` replaces the
-    problem's own. With a weak penalty, categories that are rare in the subsample would get huge
-    coefficients, and Newton's method on all rows would need many steps to recover.
+    The subsample's sums are not scaled up to all rows, and the stronger ridge penalty
+    `goal.convexity` replaces the problem's own. With a weak penalty, categories that are rare in
+    the subsample would get huge coefficients, and Newton's method on all rows would need many steps
+    to recover.
     """
 
     fraction: float  # fraction of the rows in the subsample
@@ -140,10 +141,10 @@ class SampleNewton(Newton):
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
 
 
-# Once the predicted relative decrease is at most this, a step must halve the gradient norm, as
-# Newton steps do near the optimum. If it does not, the gradients are too noisy to continue.
+# Near the optimum, a Newton step at least halves the gradient norm. If a step fails to do so while
+# the predicted relative decrease is at most `_NEAR_OPTIMUM`, the gradients are too noisy to go on.
 _NEAR_OPTIMUM = 1e-3
-# Smallest step size that backtracking tries farther from the optimum.
+# `ResidualNewton` gives up if backtracking takes the step size below this.
 _MIN_STEP_SIZE = 1 / 16
 # Eigenvalues below this fraction of the largest one are artefacts of rounding or of the trimmed
 # mean.
@@ -177,8 +178,8 @@ class ResidualNewton(Minimiser[ResidualState]):
     def tell(self, state: ResidualState, evaluation: Evaluation) -> ResidualState:
         """Accept the trial point and compute the next Newton step, or halve the step size."""
         square = float(evaluation.gradient @ evaluation.gradient)
-        # Along a Newton direction, the derivative of |g|^2 / 2 is -|g|^2. So this is the ratio of
-        # the new squared gradient norm to the old one.
+        # `state.slope` is -|g|^2 for the gradient g at the last accepted point. So `norm_ratio2` is
+        # the ratio of the new squared gradient norm to the old one.
         norm_ratio2 = square / -state.slope if state.slope else 0.0
         is_exact = state.decrease <= _NEAR_OPTIMUM and not norm_ratio2 <= 0.25
         if is_exact or not norm_ratio2 <= 1.0 - 0.1 * state.step:
@@ -213,7 +214,11 @@ class PerspectiveNewtonState(LineState):
 
 @dataclass(frozen=True)
 class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
-    r"""Newton's method for :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))`, penalised."""
+    r"""Newton's method for Huber regression, which fits the coefficients and the scale together.
+
+    It minimises :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))` plus the penalty, with sample
+    weights s, residuals r, the scale :math:`\sigma` and the Huber function h.
+    """
 
     goal: Goal  # describes all coordinates but the last, which is the scale
     threshold: float  # threshold of the Huber function h, at least 1
@@ -237,8 +242,9 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         gap, slope = self._bound_gap(scale, evaluation, newton), evaluation.gradient @ direction
         accepted = state.accept(state.trial, value, gap=relative_gap(value, gap, gap))
         accepted = accepted.with_direction(direction, float(slope))
-        # The bound on the gap is linear in the step, whereas the decrease is quadratic. So one more
-        # step still tightens the bound after the decrease has fallen below rounding error.
+        # The bound on the gap shrinks with the step's length, but the decrease with its square. So
+        # after the decrease has fallen below rounding error, one more step still tightens the
+        # bound. Stop only if both the last and the next decrease are negligible.
         is_noise = is_negligible(value, max(-accepted.slope, -state.slope))
         is_exact = bool(np.isfinite(state.value)) and is_noise
         obstacle = NO_SCALE if scale <= state.least_scale else ""
@@ -269,7 +275,8 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         if curvature > 0.0 and np.linalg.norm(residual) <= 1e-9 * size:
             change = -drift / curvature
             newton = np.append(at_fixed_scale - change * per_scale, change)
-        # In terms of r = old scale / new scale, the model is a quadratic in r divided by r.
+        # With ``ratio = old scale / new scale``, the model is ``constant / ratio + square * ratio``
+        # plus a fixed term. Its minimum is at ``ratio = sqrt(constant / square)``.
         constant = (
             scale * drift + 0.5 * scale**2 * curvature + 0.5 * float(gradient @ at_fixed_scale)
         )
@@ -394,16 +401,17 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         is_last = state.n_iter + int(not first) >= self.goal.max_iter
         is_sample = self._row_fraction(state.narrowing) < 1.0
         rows_in_kink = self._rows_in_kink(state, hessian, minimiser)
-        # With few rows a pass is cheap, so the width may shrink quickly. Otherwise the next kink
-        # should contain two rows per coordinate, because fewer do not determine the minimiser.
+        # On small data a pass is cheap, so the width always shrinks as fast as allowed. On large
+        # data, choose `cut` to keep two rows per nonzero coordinate within the next smoothing
+        # width, because fewer rows do not determine the minimiser.
         has_many = self._row_fraction(1.0) < 1.0
         widest = _MAX_WIDTH_RATIO if has_many else _MIN_WIDTH_RATIO
         cut = float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, widest))
         regulariser = state.metric
         if settled:
-            # The few rows in a narrow kink give a curvature that is no guide to the distance of the
-            # nearest rows outside it. So rescale the regulariser to the curvature of all rows,
-            # about 1.
+            # A narrow kink has few rows but a large curvature, which would make regularised steps
+            # too short to reach the rows outside it. So scale the Hessian down to a mean diagonal
+            # of at most 1, which is about its size at the initial width.
             regulariser = hessian / max(float(np.diagonal(hessian).mean()), 1.0)
         elif is_flat:
             # The model was unbounded, so weaken the regulariser to allow a longer next step.
@@ -412,15 +420,15 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         accepted = state.accept(
             state.trial,
             value,
-            # This width is so small that the loss is effectively unsmoothed.
+            # The vertex gets a width so small that its loss is effectively unsmoothed.
             vertex=np.append(vertex, 1e-15 * state.first_width),
             is_at_vertex=settled or is_last,
             lower=lower,
             metric=regulariser,
             cut=cut,
         ).with_direction(np.append(direction, 0.0), slope)
-        # Estimate how far the vertex is above the optimum. If it would miss the tolerance,
-        # evaluating it is a waste, and a rough minimiser suffices to start the next width.
+        # `is_high` predicts that the objective at the vertex would miss the tolerance. Evaluating
+        # the vertex would then be wasted, and a rough minimiser suffices to start the next width.
         is_high = 0.6 * smoothing**2 > 2.0 * self.goal.tol * (value + smoothing) ** 2
         is_far = is_high and has_many and rows_in_kink >= 4.0
         is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
@@ -475,10 +483,10 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         return 1e-13 * self.weight * state.first_width
 
     def _restart(self, state: SmoothingState, fraction: float) -> SmoothingState:
-        """Restart at a fraction of the anchor's width, from the extrapolated minimiser there.
+        """Restart at `fraction` times the width of `state.anchor`, the previous stage's minimiser.
 
-        If a step from that point fails, the kink contains too few rows, and the caller retries with
-        a larger fraction.
+        The new point lies on the line from `state.anchor` to the vertex `state.end`. If a step from
+        there fails, too few rows are in the kink, and `tell` retries with a larger fraction.
         """
         point = state.end + fraction * (state.anchor - state.end)
         state = replace(state, point=point, value=np.inf, is_at_vertex=False)
@@ -519,7 +527,7 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         """Bound the remaining decrease of the objective, given the subgradient at this point."""
         steepest = max(self.quantile, 1.0 - self.quantile)
         value = inner.value + 0.5 * width * self.weight * steepest**2
-        # This bounds the weighted absolute errors at this point plus those at the optimum.
+        # `errors` bounds the weighted sum of absolute residuals here plus that sum at the optimum.
         errors = 2.0 * value / min(self.quantile, 1.0 - self.quantile)
         least = least_subgradient(current, inner.gradient, self.l1_weights)
         if not self.l1_weights.any():

@@ -43,15 +43,15 @@ class Goal:
     # coordinates are multiplied by these weights, shape (d,).
     norm_weights: Array | float = 1.0
     target_square: float = 0.0  # value of a squared loss when all predictions are zero
-    # Basis of the directions that change no prediction because features are collinear, shape (d,
-    # m).
+    # Basis of the directions that change no prediction because features are collinear.
+    # Shape (d, m).
     null: Array | None = None
     # A first-order method may also stop once the penalty's strong convexity certifies this relative
     # gap; see `is_gap_certified`. 0 disables this criterion.
     tol_by_penalty: float = 0.0
-    # Maximum number of stored entries in a row, and upper bounds on the entries that are not
-    # stored, shape (q,). Sparse rows allow tighter bounds on how much a step can change a score.
-    n_stored: int | None = None
+    # With sparse rows, these two give tighter bounds on how much a step can change a score.
+    n_stored: int | None = None  # maximum number of stored entries in a row
+    # Upper bounds on the absolute values of the entries that a row does not store, shape (q,).
     implied_extent: Array | float = 0.0
     offsets: Array | None = None  # see `Problem.offsets`
 
@@ -61,7 +61,8 @@ class Goal:
         penalty, concordance = problem.penalty, problem.loss.self_concordance
         is_unpenalised = penalty.strength == 0.0 and penalty.absolute == 0.0
         size = problem.multiplier * problem.summary.weight
-        size *= min(4.0 * problem.typical_hessian, 1.0)  # count targets near zero have small losses
+        # If the targets are counts near zero, the losses are small too, so reduce `size` to match.
+        size *= min(4.0 * problem.typical_hessian, 1.0)
         return cls(
             tol,
             max_iter,

@@ -115,8 +115,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
             evaluation = replace(evaluation, hessian=state.known)
         point, is_last = state.trial, state.share == 1.0
         if self.is_screened and not is_last and not np.isfinite(state.value):
-            # Sampling noise gives irrelevant features a gradient of about this size. Without this
-            # margin on the L1 weights, many of them would enter the active set.
+            # Sampling noise gives irrelevant features a gradient of about `margin`. Adding `margin`
+            # to the L1 weights keeps most of these features out of the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
         value = evaluation.value + float((self._weights(state) - self.l1_weights) @ np.abs(point))
@@ -248,16 +248,16 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
                 factor = self_concordant_gaps(change)[0] / change**2
             gap = decrement2 * factor + rounding
             moved[active] += direction @ rows
-        # Rounding may make the dual point infeasible. Rescaling it to be feasible adds this much to
-        # the gap.
+        # Rounding may make the dual point infeasible. Allow for the increase in the gap from
+        # scaling that point back into the feasible set.
         gap += _GRADIENT_RTOL * abs(evaluation.value)
         excess = excess_over_weights(moved, self.l1_weights, negative_weights)
         slack = self._rounding(self.l1_weights, evaluation.value) - excess
         uncertified = slack < np.sqrt(self.curvature * decrement2)
         uncertified[active] = slack[active] < 0.0
-        # The one-hot columns of a categorical feature sum to one. The optimality condition of the
-        # last one may therefore follow from the others, and then holds with equality up to the
-        # accumulated rounding error of their sums.
+        # The one-hot columns of a categorical feature sum to one, so one column's gradient follows
+        # from the others and may equal its L1 weight exactly. Accept an active coordinate whose
+        # gradient exceeds the weight by rounding error only, and widen the gap to match.
         is_tight = uncertified & (excess <= _TIGHT * self.l1_weights)
         if is_tight[active].any():
             uncertified[active] &= ~is_tight[active]
@@ -268,7 +268,11 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     def _choose_terms(
         self, minimiser: Array, excess: Array, joining: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
-        """Return the next active set: the nonzero terms, plus the worst violators in `joining`."""
+        """Return the next active set: the nonzero and unpenalised terms, plus some new ones.
+
+        `joining` marks the candidates. Those whose gradient exceeds its L1 weight the most, as
+        given by `excess`, are added first.
+        """
         kept = (minimiser != 0.0) | (self._negative_weights == 0.0)
         new = np.flatnonzero(joining & ~kept)
         max_new = max(100, 2 * int(np.count_nonzero(kept)))
@@ -334,7 +338,8 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         """Bound the relative gap as if the gradient were zero in the unpenalised coordinates."""
         value, point = state.value, state.point
         gradient = np.where(self._free, 0.0, state.gradient)
-        # A step that zeroes those entries would change the other entries by about as much.
+        # A step that zeroed the unpenalised entries of the gradient would change each other entry
+        # by up to about `slopes`. Assume that each change is in the unfavourable direction.
         slopes = float(np.abs(state.gradient - gradient).sum())
         gradient += slopes * np.sign(least_subgradient(point, gradient, self.l1_weights))
         gap = bound_decrease(point, gradient, self.l1_weights, self.goal.convexity, value)
@@ -441,7 +446,10 @@ def minimise_compact_model(
 
 
 def excess_over_weights(gradient: Array, l1_weights: Array, negative_weights: Array) -> Array:
-    """Return each gradient entry's excess over its L1 weight; if positive, 0 is not optimal."""
+    """Return by how much each entry of the gradient exceeds its L1 weight in magnitude.
+
+    A coordinate at zero is optimal only if its excess is not positive.
+    """
     return np.asarray(np.maximum(-gradient - l1_weights, gradient - negative_weights))
 
 
@@ -561,7 +569,8 @@ def _solve_with_signs(
         if not crosses.any():
             point[support] = wanted
             return point
-        # The objective decreases towards the solution until the first coordinate crosses zero.
+        # Move towards `wanted` only until the first coordinate reaches zero. The objective
+        # decreases along that segment, because no sign changes on it.
         fraction = here[crosses] / (here[crosses] - wanted[crosses])
         first = float(fraction.min())
         point[support] = here + first * (wanted - here)
@@ -615,9 +624,12 @@ class MeanProducts(NamedTuple):
     ) -> Iterator[Array]:
         """Yield the coefficients, shape (p,), for each alpha, warm-starting from the previous one.
 
-        They minimise ``w^T products w / 2 - with_target^T w + alpha * (l1_ratio * |w|_1 + (1 -
-        l1_ratio) / 2 * |w|^2)``, subject to ``w >= 0`` if `is_positive` is set. The path is fastest
-        if the alphas are in decreasing order.
+        The coefficients w minimise the following, subject to ``w >= 0`` if `is_positive` is set::
+
+            w^T products w / 2 - with_target^T w
+                + alpha * (l1_ratio * |w|_1 + (1 - l1_ratio) / 2 * |w|^2)
+
+        The path is fastest if the alphas are in decreasing order.
         """
         p = len(self.with_target)
         coef = np.zeros(p)

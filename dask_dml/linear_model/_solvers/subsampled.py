@@ -32,10 +32,10 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-# Costs are measured in full gradient passes. A full Hessian costs `GRAM_COST` per coordinate of one
-# output. The fixed overhead of a round equals a pass over `_ROUND_ENTRIES` matrix entries.
+# Costs are measured in full gradient passes. A full Hessian of a single-output model with q terms
+# costs ``GRAM_COST * q`` passes.
 GRAM_COST = 1 / 22
-_ROUND_ENTRIES = 2e7
+_ROUND_ENTRIES = 2e7  # a round's fixed overhead takes as long as a pass over this many entries of X
 # A Hessian needs at least this many rows per term to certify a point.
 _CERTIFYING_ROWS_PER_TERM = 8
 # If a subsampled Hessian fails to certify the point, the next one uses this many times the rows.
@@ -83,13 +83,14 @@ class SubsampledState(QuasiNewtonState):
 class SubsampledNewton(Minimiser[SubsampledState]):
     """Subsampled quasi-Newton method that computes each Hessian on as few rows as possible.
 
-    The plain sum over a subset of the rows is a lower bound on the full Hessian. The bounds of
-    `newton_step` therefore remain valid with it, but are looser by the inverse of the subset's
-    fraction. One more step makes up for that, because each step shrinks the gap by a larger factor.
+    A Hessian summed over a fraction f of the rows is a lower bound on the full Hessian. The bounds
+    of `newton_step` on the gap therefore remain valid, but are 1 / f times as large. One more step
+    makes up for that, because each step divides the gap by more than 1 / f.
 
-    The first subsample certifies the point if it is large enough. Otherwise a Hessian of more rows
-    is computed along with a full gradient, as soon as that is cheaper than one more gradient. If
-    even the full Hessian gives no bound on the gap, the solver stops without one.
+    The gap is certified with the Hessian of the first subsample, if that subsample is large enough.
+    Otherwise a Hessian of more rows is computed along with a full gradient. This is postponed while
+    another step would save more Hessian time than the step costs. If even the full Hessian gives no
+    bound on the gap, the solver stops without one.
 
     See Erdogdu & Montanari 2015; Bollapragada, Byrd & Nocedal 2019.
     """
@@ -143,13 +144,13 @@ class SubsampledNewton(Minimiser[SubsampledState]):
                 return self._end_stage(state)
             return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_share=0.0)
         if state.n_trials and is_negligible(state.size, state.value - evaluation.value):
-            # Report convergence if Newton's method, which runs next, can still supply the missing
-            # bound.
+            # The line search made no measurable progress. If the gap can be bounded for this loss,
+            # report convergence, so that `Newton` runs next and computes the bound.
             return self._end_stage(state, is_exact=self._is_certifiable)
         # Backtracking does not guarantee the curvature condition, so the pair may be skipped.
         state = state.accept_pair(evaluation, state.step * state.direction)
-        # Prefer the new Hessian if it has about as many rows as the preconditioner, because it is
-        # more recent.
+        # A Hessian from this round replaces the preconditioner if it used at least about as many
+        # rows, because it was computed at a more recent point.
         fraction = state.gram_share * state.share
         if fraction > 0.9 * state.metric_share:
             state = self._update_preconditioner(state, fraction, evaluation)
@@ -231,7 +232,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         here = replace(evaluation, value=state.value, gradient=state.gradient)
         gap = float(np.fmin(state.gap, lower_bound_gap(here, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
-        # If the bound is too loose, a larger part of the subsample may still certify the point.
+        # If the bound misses `tol`, plan another Hessian, because more rows give a tighter bound.
         return self._improve(state, here) if state.reason else self._plan_hessian(state)
 
     def _certify(
@@ -242,8 +243,9 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
         is_exact = is_rounding and bool(state.gram_share or not self._is_certifiable)
-        # The bound is roughly the predicted decrease divided by the Hessian's fraction of the rows,
-        # so it is only worth computing if that meets the tolerance.
+        # `lower_bound_gap` factorises the Hessian, so call it only if its bound can meet `tol`.
+        # That bound is roughly the predicted relative decrease, `state.relative`, divided by
+        # `bound_factor`, the fraction of the full Hessian that the subsample is known to provide.
         if self._is_certifiable and state.gram_share and state.relative <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
             state = replace(state, gap=gap, certified_share=state.gram_share)
@@ -308,6 +310,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     def _choose_sample_fraction(self, state: SubsampledState, ratio: float) -> float:
         """Choose the fraction of the first subsample whose Hessian should certify the point.
 
+        `ratio` is the expected ratio of successive predicted decreases; see `_contraction`.
         Returns 0 if the subsample is too small, or if it is cheaper to take one more step first.
         """
         sample = self.fractions[0]
@@ -320,8 +323,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         def fraction_for(relative: float) -> float:
             needed = self._needed_fraction(state, relative) / sample
             some = max(2.0 * needed, least)
-            # For the bound, a partial subsample counts at only half its size, unlike the whole one;
-            # see `lower_bound_factor`.
+            # The bound credits a Hessian on part of the subsample with only half of its rows; see
+            # `lower_bound_factor`. So `some` is doubled, and above 0.5 the whole subsample is used.
             return some if some <= 0.5 else max(needed, least, 1.0)
 
         now, later = fraction_for(state.relative), fraction_for(state.relative * ratio)
@@ -329,7 +332,11 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return now if now <= 1.0 and saved <= 1.0 + self._round_cost else 0.0
 
     def _needed_fraction(self, state: SubsampledState, relative: float) -> float:
-        """Estimate the fraction of the rows that a Hessian needs to certify the tolerance."""
+        """Estimate the fraction of all rows that a Hessian needs to certify a gap of `goal.tol`.
+
+        `relative` is the predicted relative decrease at the point to certify. A result above 1
+        means that even all rows are too few.
+        """
         goal, decrement2 = self.goal, 2.0 * relative * abs(state.value)
         size = len(goal.row_extent) * decrement2 / state.least_eigenvalue
         decrement = goal.self_concordance * float(np.sqrt(max(size, 0.0)))
@@ -370,7 +377,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         later = max(self._needed_fraction(state, predicted * ratio), least)
         if now > 1.0 or self._gram_cost * (now - later) > 1.0 + self._round_cost:
             return 0.0
-        # The full Hessian also improves the result, which is worth up to the cost of one round.
+        # A Hessian of all rows also gives an exact Newton step, which improves the result. Use all
+        # rows if the extra ones cost no more than the overhead of a round.
         return 1.0 if self._gram_cost * (1.0 - now) <= self._round_cost else now
 
 
