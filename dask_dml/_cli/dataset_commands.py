@@ -216,7 +216,7 @@ def profile_command(store: str) -> None:
     print_status(f"reading {without_secrets(store)}")
     use_cluster()
     result = profile(store)
-    tables = ("columns", "class_shares", "target", "outliers", "blocks")
+    tables = ("columns", "class_fractions", "target", "outliers", "blocks")
     fields = {"source": result.source, "n_rows": result.n_rows}
     print_result(fields | {name: _records(getattr(result, name)) for name in tables}, repr(result))
 

@@ -94,7 +94,9 @@ def run(
     return {
         "training_rows": len(labels),
         "features": model.n_features_in_,
-        "held_out": {name: round(metrics[name], 4) for name in ("log_loss", "roc_auc", "accuracy")},
+        "test_metrics": {
+            name: round(metrics[name], 4) for name in ("log_loss", "roc_auc", "accuracy")
+        },
         "rounds": len(model.history_),
         "gap": model.gap_,
         # This list is empty if the fit ended before the worker was killed.

@@ -150,8 +150,8 @@ def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
 
 @click.command("split")
 @click.argument("sources", nargs=-1, required=True, metavar="SOURCE...")
-@click.option("--train", required=True, metavar="PLACE", help="Output path for the training set.")
-@click.option("--test", required=True, metavar="PLACE", help="Output path for the test set.")
+@click.option("--train", required=True, metavar="PATH", help="Output path for the training set.")
+@click.option("--test", required=True, metavar="PATH", help="Output path for the test set.")
 @click.option("--test-size", type=_FRACTION, default=0.25, help="Fraction of rows in the test set.")
 @click.option("--stratify", metavar="COLUMN", help="Column to stratify the split by.")
 @click.option("--groups", metavar="COLUMN", help="Column of group labels; groups are never split.")
@@ -302,7 +302,7 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
 )
 @click.option(
     "--checkpoint",
-    metavar="PLACE",
+    metavar="PATH",
     help="Path or URL for checkpoints; after an interruption the same command resumes the fit.",
 )
 @cluster_options
@@ -380,7 +380,7 @@ def _print_progress(event: Event) -> None:
         print_status(f"{run.solver}: {run.n_rows:,} rows in {run.n_blocks} blocks")
     elif isinstance(event, RoundEnded):
         faults = "".join(f", {fault.kind}" for fault in event.result.faults)
-        measures = {"validation": event.held_out, "gap": event.gap}
+        measures = {"validation": event.validation_loss, "gap": event.gap}
         known = "".join(f", {name} {v:.4g}" for name, v in measures.items() if not np.isnan(v))
         print_status(
             f"round {event.round}: objective {event.objective:.10g}{known}, "

@@ -198,7 +198,9 @@ class RPCClient:
         return results
 
     def _connect(self, worker: str) -> tuple[TCPClient, str, Mailbox]:
-        request = call_handler(connection_pool(self._client), worker, "dml_open_wire", _MARGIN_S)
+        request = call_handler(
+            connection_pool(self._client), worker, "dml_open_transport", _MARGIN_S
+        )
         reply = in_loop(self._client, request).result()
         if not isinstance(reply, tuple):
             raise ClusterError(f"{worker} did not open an RPC port: {reply!r}")

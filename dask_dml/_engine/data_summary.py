@@ -38,7 +38,7 @@ _SUMMED = (
 )  # fmt: skip
 
 
-class HeldOut(NamedTuple):
+class FoldAssignment(NamedTuple):
     """Each sample's validation fold and its scoring weight (None means 1), both of shape (n,)."""
 
     fold: NDArray[np.intp]
@@ -50,7 +50,7 @@ class EncodedTarget(NamedTuple):
 
     target: NDArray[np.generic]  # int32 class indices, or float64 regression targets
     weight: Array | None
-    held_out: HeldOut | None = None  # only in cross-validation
+    held_out: FoldAssignment | None = None  # only in cross-validation
 
 
 class EncodedBlock(NamedTuple):
@@ -59,9 +59,9 @@ class EncodedBlock(NamedTuple):
     X: Any
     target: NDArray[np.generic]
     weight: Array | None
-    held_out: HeldOut | None = None
+    held_out: FoldAssignment | None = None
 
-    def get_held_out(self) -> HeldOut:
+    def get_held_out(self) -> FoldAssignment:
         """Return the fold assignment, which exists only if a `FoldEncoder` encoded the block."""
         assert self.held_out is not None
         return self.held_out
@@ -86,7 +86,7 @@ class EncodedQuery(Query[A]):
 
 
 @dataclass(frozen=True, slots=True)
-class TargetEncoder(Step):
+class EncodeTarget(Step):
     """Encodes labels as class indices and multiplies the sample weights by the class weights."""
 
     # The sorted class labels, shape (c,), or None for regression.

@@ -112,7 +112,7 @@ class RoundEnded:
     passes: float  # passes over the full data so far, including the data summary
     result: RoundResult[Any]
     share: float = 1.0  # fraction of the samples that were evaluated
-    held_out: float = math.nan  # objective on the validation set; nan if there is none
+    validation_loss: float = math.nan  # objective on the validation set; nan if there is none
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +214,7 @@ def run(
                 passes=passes,
                 result=result,
                 share=share,
-                held_out=state.held_out,
+                validation_loss=state.validation_loss,
             )
         )
         if checkpoints is not None:

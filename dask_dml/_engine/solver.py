@@ -93,7 +93,7 @@ class State:
     """
 
     value: float = np.inf  # the objective, shown in ``history_``
-    held_out: float = np.nan  # objective on the validation set; nan if there is none
+    validation_loss: float = np.nan  # objective on the validation set; nan if there is none
     gap: float = np.nan  # upper bound on the relative optimality gap; nan if unknown
     n_iter: int = 0
     reason: str = ""  # why the solver stopped; empty while it is still running

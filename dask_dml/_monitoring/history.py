@@ -50,7 +50,7 @@ FAULT_COLUMNS = (
 )  # fmt: skip
 # These fields are sent to the dashboard page.
 _SHOWN_COLUMNS = (
-    "round", "time_s", "n_iter", "objective", "held_out", "gap", "passes", "bytes", "kind",
+    "round", "time_s", "n_iter", "objective", "validation_loss", "gap", "passes", "bytes", "kind",
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
 _SHOWN_FAULTS = ("kind", "worker", "evidence", "action", "cost_s")
@@ -183,7 +183,7 @@ class History:
                     "round": event.round,
                     "time_s": time.time(),
                     "objective": event.objective,
-                    "held_out": event.held_out,
+                    "validation_loss": event.validation_loss,
                     "gap": event.gap,
                     "seconds": event.result.seconds,
                     "busy_s": max_s,
@@ -261,7 +261,7 @@ class History:
 
             - `round`: the index of the round.
             - `objective`: at the evaluated point, or at the final solution in the last row.
-            - `held_out`: the objective on the validation set; only present if there is one.
+            - `validation_loss`: the objective on the validation set; only present if there is one.
             - `gap`: an upper bound on the relative optimality gap.
             - `seconds`: the wall time.
             - `busy_s`, `busiest`: the compute time and the address of the busiest worker.
@@ -280,9 +280,9 @@ class History:
             for name, dtype in HISTORY_COLUMNS.items()
         }
         frame = pd.DataFrame(columns)
-        held_out = np.array([row["held_out"] for row in self.rows], np.float64)
-        if np.isfinite(held_out).any():
-            frame.insert(2, "held_out", held_out)
+        validation_loss = np.array([row["validation_loss"] for row in self.rows], np.float64)
+        if np.isfinite(validation_loss).any():
+            frame.insert(2, "validation_loss", validation_loss)
         frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
         frame.attrs["environment"] = describe_environment()
         if self.layout:

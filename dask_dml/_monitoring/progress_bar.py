@@ -77,9 +77,9 @@ class ProgressBar:
             self._first = self._first or (fraction, now_s)
             done, elapsed_s = fraction - self._first[0], now_s - self._first[1]
             text = f"round {event.round + 1}, objective {event.objective:.6g}"
-            may_stop = math.isfinite(event.held_out)
+            may_stop = math.isfinite(event.validation_loss)
             if may_stop:
-                text += f", {event.held_out:.6g} on the validation set"
+                text += f", {event.validation_loss:.6g} on the validation set"
             left_s = elapsed_s * (1.0 - fraction) / done if done > 0.0 else 0.0
             if fraction > _MIN_FRACTION_FOR_ETA and left_s >= 1.0:
                 text += f", {'at most' if may_stop else 'about'} {left_s:,.0f} s left"
@@ -145,7 +145,7 @@ class _ProgressEstimator:
         distance = min(change if math.isfinite(change) else 1.0, event.gap or 1.0)
         self._first = self._first or distance
         # Ignore rounds on a subsample, whose objective is not comparable with the full one.
-        if event.share == 1.0 and 0.0 < distance < self._first:
+        if event.share == 1.0 and max(distance, self._run.tol) < self._first and distance > 0.0:
             fraction = math.log(self._first / distance) / math.log(self._first / self._run.tol)
             self._fraction = max(self._fraction, min(fraction, 0.99))
         return self._fraction

@@ -37,7 +37,7 @@ from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import Checkpoint, CheckpointManager, describe_fit
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
@@ -534,7 +534,7 @@ class WeightedClasses(Estimator):
         if not (isinstance(given, dict | None) or (isinstance(given, str) and given == "balanced")):
             raise wrong_argument(self, "class_weight", "a dict, 'balanced' or None")
 
-    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, TargetEncoder]:
+    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:
         """Apply `class_weight`, and return the reweighted data summary and the label encoder."""
         classes, n_classes, n_rows = summary.classes, len(summary.class_rows), summary.n_rows
         if classes.dtype.kind in "iuf" and n_classes > n_rows / 2 > 10:
@@ -557,7 +557,7 @@ class WeightedClasses(Estimator):
                 f"y with a positive weight, but the data contains {contents}: found {present} of "
                 f"{classes[:10].tolist()}"
             )
-        return summary, TargetEncoder(classes, factors)
+        return summary, EncodeTarget(classes, factors)
 
     def _class_factors(self, summary: DataSummary) -> Array | None:
         """Return the sample weight multiplier of each class, shape (K,), or None if unweighted."""

@@ -28,7 +28,7 @@ from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss
 from dask_dml._utils.param_validation import (
@@ -165,7 +165,7 @@ class TreeEstimator(RunParameters, Estimator):
 
         The ONNX model has one input, ``X``: float64 of shape (n, p), with NaN for missing values.
         Pass a DataFrame category as its zero-based index in the category lists, which are stored in
-        the file's metadata under ``levels``. Regressors output ``predictions`` of shape (n,).
+        the file's metadata under ``categories``. Regressors output ``predictions`` of shape (n,).
         Classifiers output ``labels`` of shape (n,) and ``probabilities`` of shape (n, K).
         Predictions and probabilities are float32, as ONNX requires.
 
@@ -300,7 +300,7 @@ class TreeEstimator(RunParameters, Estimator):
         tags.input_tags.allow_nan = True
         return tags
 
-    def _encode(self, summary: DataSummary) -> tuple[TargetEncoder, Array]:
+    def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
         """Return the target encoder, and either the mean target or the class frequencies."""
         raise NotImplementedError
 
@@ -417,7 +417,7 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
         return partial(_predict_labels, self._get_loss(), self.classes_), self.classes_.dtype
 
-    def _encode(self, summary: DataSummary) -> tuple[TargetEncoder, Array]:
+    def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
         weighted, encoder = self._encode_target(summary)
         classes = np.asarray(summary.classes)
         if self._get_warm_start_ensemble() is not None and not np.array_equal(
@@ -438,9 +438,9 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
     _target_kind = TargetKind.NUMBERS
     score = TreeEstimator.score
 
-    def _encode(self, summary: DataSummary) -> tuple[TargetEncoder, Array]:
+    def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
         self._check_target(summary)
-        return TargetEncoder(), np.array([summary.target_moments.mean])
+        return EncodeTarget(), np.array([summary.target_moments.mean])
 
     def _check_target(self, summary: DataSummary) -> None:
         if math.sqrt(summary.target_moments.sum_of_squares() / summary.weight) > _MAX_TARGET:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.data_summary import TargetEncoder
+from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._utils.serialization import Encoded, decode
@@ -54,7 +54,7 @@ class EnsembleSolver(Solver[EnsembleState]):
 
     objective: Objective
     parameters: TreeParameters
-    encoder: TargetEncoder
+    encoder: EncodeTarget
     init_step: InitBlockState
     helpers: HelperThreads  # threads that search for splits
     max_iter: int
@@ -202,7 +202,7 @@ class EnsembleSolver(Solver[EnsembleState]):
             curve=curve,
             loss_sums=loss_sums,
             value=float(curve[-1, TRAINING]),
-            held_out=float(curve[-1, VALIDATION]),
+            validation_loss=float(curve[-1, VALIDATION]),
             n_iter=n_iter,
             reason=check_convergence(progress, self.tol, n_iter, self.max_iter),
             is_between=not is_new,

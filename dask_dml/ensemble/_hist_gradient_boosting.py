@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
     DevianceLoss,
@@ -221,7 +221,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         )
 
     def _load_validation_set(
-        self, rows: Rows, binner: Binner, encoder: TargetEncoder, summary: DataSummary
+        self, rows: Rows, binner: Binner, encoder: EncodeTarget, summary: DataSummary
     ) -> tuple[Block, ...]:
         """Load and check the validation set, keeping only the binned form of its features."""
         rows.refuse_pinned("X_val")

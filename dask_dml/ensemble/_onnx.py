@@ -105,7 +105,7 @@ def write_onnx(
         opset_imports=[helper.make_opsetid(*version) for version in _VERSIONS.items()],
     )
     named = {feature_names[column]: [*names] for column, names in categories.items()}
-    properties = {"feature_names": json.dumps([*feature_names]), "levels": json.dumps(named)}
+    properties = {"feature_names": json.dumps([*feature_names]), "categories": json.dumps(named)}
     helper.set_model_props(model, properties)
     Path(path).write_bytes(model.SerializeToString())
 

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from sklearn.metrics import confusion_matrix
 
 from dask_dml._utils.typing import Array
+from dask_dml.inspection._evaluation_pass import EvaluationData, FittedSteps
 from dask_dml.inspection._importance import compute_feature_importance
-from dask_dml.inspection._test_pass import EvaluationData, FittedSteps
 from dask_dml.metrics._evaluate import ScoredSamples
 from dask_dml.metrics._plot import calibration_points
 from dask_dml.metrics._summary import (

@@ -23,7 +23,7 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.dtypes import category_name, default_names, factorise
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._test_pass import MISSING, FittedSteps, Sample
+from dask_dml.inspection._evaluation_pass import MISSING, FittedSteps, Sample
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._summary import compute_class_indices
 
@@ -162,7 +162,7 @@ class _Grid(NamedTuple):
     ``at[i]``. ``part`` is "hour", "weekday" or "date" for a datetime column, and "" otherwise.
     """
 
-    kind: str  # "number", "levels" or "date"
+    kind: str  # "number", "categorical" or "date"
     part: str
     at: Sequence[Any]
     columns: Sequence[pd.Series[Any]]
@@ -200,7 +200,7 @@ def _build_grids(steps: FittedSteps, sample: Sample, name: Any) -> Iterator[_Gri
         if numbers is not None:
             shown = shown[np.argsort(numbers[first[shown]])]
         rows, names = first[shown], [*map(category_name, categories), MISSING]
-        kind, at = "levels", [names[code] for code in known[shown]]
+        kind, at = "categorical", [names[code] for code in known[shown]]
         n_more = len(known) - len(shown)
     if len(rows) > 1:
         yield _Grid(kind, "", at, [column.take(np.full(len(base), row)) for row in rows], n_more)
@@ -247,7 +247,7 @@ def _build_time_grids(column: pd.Series[Any], times: Any) -> Iterator[_Grid]:
         yield _Grid("number", "hour", at, moved)
     if len(np.unique(weekdays[~np.isnat(times)])) > 1:
         moved = [changed(times + (day - weekdays) * _DAY) for day in range(7)]
-        yield _Grid("levels", "weekday", _WEEKDAYS, moved)
+        yield _Grid("categorical", "weekday", _WEEKDAYS, moved)
     ends = np.sort(known)[[int(0.02 * len(known)), int(0.98 * (len(known) - 1))]].astype("M8[D]")
     if ends[1] - ends[0] > 14 * _DAY:
         # Dates are shifted by whole weeks, so that each row keeps its weekday.

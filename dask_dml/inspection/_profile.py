@@ -64,7 +64,7 @@ class Profile(Printed):
     class_counts : DataFrame or None
         Number of samples of each class (columns) in each row block. None unless y holds labels or
         at most 1,000 distinct integers.
-    class_shares : DataFrame or None
+    class_fractions : DataFrame or None
         Proportion of each class, overall (``"all"``) and in each row block.
     target : DataFrame or None
         Statistics of a numeric y, overall (``"all"``) and in each row block.
@@ -126,11 +126,11 @@ class Profile(Printed):
         self.target: pd.DataFrame | None = None
         if response is not None:
             self.target = _table([response.summary, *response.blocks], all_and_each)
-        self.class_counts, self.class_shares = class_counts, None
+        self.class_counts, self.class_fractions = class_counts, None
         if class_counts is not None:
             counts = np.vstack([class_counts.sum(), class_counts])
             shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
-            self.class_shares = pd.DataFrame(shares, all_and_each, class_counts.columns)
+            self.class_fractions = pd.DataFrame(shares, all_and_each, class_counts.columns)
         self.outliers = _detect_outliers(features, response, class_counts)
 
     def _parts(self) -> list[str | pd.DataFrame]:
@@ -138,7 +138,7 @@ class Profile(Printed):
             f"{self.source}: {self.n_rows:,} rows x {len(self.features.names):,} columns "
             f"in {len(self.features.blocks):,} row blocks"
         )
-        tables = (self.columns, self.class_shares, self.target)
+        tables = (self.columns, self.class_fractions, self.target)
         words = self.outliers["words"][: self._max_rows].tolist()
         if len(words) < len(self.outliers):
             words.append(f"... and {len(self.outliers) - len(words):,} more in .outliers")

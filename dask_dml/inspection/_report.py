@@ -20,7 +20,7 @@ from dask_dml._utils.pipelines import iter_steps
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
 from dask_dml.inspection._error_analysis import analyse_test_set
-from dask_dml.inspection._test_pass import FittedSteps, run_test_pass
+from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
 
 # A fitted model may rank its features in one of these attributes. The values are the title of the
 # report's table and the heading of its value column.

@@ -21,7 +21,7 @@ from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.fault_events import DISAGREE, DISAGREE_ADVICE
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, DISAGREEING, INEXACT, STALLED, VANISHED
@@ -321,9 +321,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         """Build the optimisation problem from the data summary."""
         raise NotImplementedError
 
-    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, TargetEncoder]:
+    def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:
         """Return the data summary with any class weights applied, and the target encoder."""
-        return summary, TargetEncoder(column=summary.target)
+        return summary, EncodeTarget(column=summary.target)
 
     def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
         """Return the solver that this problem requires, or None to use the `solver` parameter."""

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from dask_dml._data.block_source import ArraySource
-from dask_dml._engine.data_summary import TargetEncoder
+from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import PrecomputedSums, RoundResult
@@ -95,7 +95,7 @@ def is_worth_solving(problem: Problem, fraction: float) -> bool:
 
 
 @contextmanager
-def open_sample(encoder: TargetEncoder, summary: LinearDataSummary) -> Iterator[LocalSample | None]:
+def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[LocalSample | None]:
     """Make the summary's subsample available to queries in this process.
 
     Yields None if every row of the subsample has zero weight.
@@ -119,7 +119,7 @@ def open_sample(encoder: TargetEncoder, summary: LinearDataSummary) -> Iterator[
 
 
 def solve_sample(
-    problem: Problem, encoder: TargetEncoder, summary: RoundResult[LinearDataSummary]
+    problem: Problem, encoder: EncodeTarget, summary: RoundResult[LinearDataSummary]
 ) -> tuple[Array, float]:
     """Solve the problem on the summary's subsample, to within its statistical error.
 
@@ -140,7 +140,7 @@ def solve_sample(
 
 def solve(
     problem: Problem,
-    encoder: TargetEncoder,
+    encoder: EncodeTarget,
     start: Array,
     method: Minimiser[Any] | str,
     run: Run,

@@ -12,7 +12,7 @@ import scipy.sparse
 
 from dask_dml._data.block_source import Source
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._loss.losses import SquaredLoss
@@ -383,7 +383,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
             X, y, sample_weight = loader()
             values = np.empty((X.shape[0], len(queries), len(self._values())))
             for column, query in enumerate(queries):
-                encoded = TargetEncoder(column=column).encode(y, sample_weight)
+                encoded = EncodeTarget(column=column).encode(y, sample_weight)
                 target = encoded.target.astype(np.float64, copy=False)
                 weight = np.ones(len(target)) if encoded.weight is None else encoded.weight
                 for rows, predicted in query.predict_left_out(X, target, weight):
@@ -468,7 +468,7 @@ class LassoCV(CrossValidated, LinearRegressor):
         problem = Problem(SquaredLoss(), no_penalty, factor, summary.total, self.fit_intercept)
         first = PathSolver(
             problem,
-            folds.FoldEncoder(TargetEncoder(), block_folds),
+            folds.FoldEncoder(EncodeTarget(), block_folds),
             n_folds,
             np.atleast_1d(np.asarray(self.l1_ratio, dtype=np.float64)),
             self.alphas,

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 
 from dask_dml._data.block_source import Source
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
 from dask_dml._utils.param_validation import (
@@ -402,7 +402,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         self._check_whole("predict alone")
         coef, metric = np.column_stack([self.coef_, self.intercept_]), self._scorer()
         single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
-        encoder = folds.FoldEncoder(TargetEncoder(self.classes_), [single_fold])
+        encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
         request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
         result = ask(self, request, X, y, sample_weight, (encoder,))
         return float(metric.value(result)[0, 0])

@@ -20,7 +20,7 @@ from sklearn.utils.metaestimators import available_if
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.solver import MAX_ITER
 from dask_dml._utils.param_validation import no_effect, with_parameters
@@ -358,9 +358,9 @@ class _StochasticDescent(LinearEstimator):
                 "consistency, aggregation='sum' and journal=None"
             )
 
-    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, TargetEncoder]:
+    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         """Return `StepRequest.class_weight` and the encoder of the targets."""
-        return np.ones((1, 2)), TargetEncoder()
+        return np.ones((1, 2)), EncodeTarget()
 
 
 def _is_heterogeneous(summary: DataSummary) -> bool:
@@ -437,7 +437,7 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         check_partial_fit_first_call(self, classes)
         return self._partial_fit(X, y, sample_weight)
 
-    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, TargetEncoder]:
+    def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         # As in scikit-learn, "balanced" uses the class counts and ignores the sample weights.
         classes, rows = summary.classes, summary.class_rows
         if is_partial:
@@ -452,8 +452,8 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         _, encoder = self._encode_target(counted)
         factors = np.ones(len(classes)) if encoder.class_weight is None else encoder.class_weight
         if len(classes) == 2:
-            return factors[None], TargetEncoder(classes)
-        return np.column_stack([np.ones(len(classes)), factors]), TargetEncoder(classes)
+            return factors[None], EncodeTarget(classes)
+        return np.column_stack([np.ones(len(classes)), factors]), EncodeTarget(classes)
 
     @available_if(_has_probabilities)
     def predict_proba(self, X: Any) -> Any:

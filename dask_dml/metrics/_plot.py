@@ -71,9 +71,11 @@ def plot_history(
     sampled, whole = history[is_sampled], history[~is_sampled]
     style: dict[str, Any] = {"color": LINE, "marker": "o", "markersize": 5, "zorder": 3}
     ax.plot(whole["round"], whole["objective"], **style)
-    if "held_out" in history:
+    if "validation_loss" in history:
         label = "on the validation set"
-        ax.plot(history["round"], history["held_out"], label=label, **{**style, "color": JOINED})
+        ax.plot(
+            history["round"], history["validation_loss"], label=label, **{**style, "color": JOINED}
+        )
         ax.legend()
     if not sampled.empty:
         style |= {"linestyle": ":", "markerfacecolor": "white"}

@@ -264,7 +264,7 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
         Returns
         -------
         DataFrame
-            One row per column, indexed by name. ``became`` is "number", "levels" (categorical),
+            One row per column, indexed by name. ``became`` is "number", "categorical",
             "time", "words" or "left out", ``features`` is the number of output features, and
             ``reason`` explains the choice. Interactions ("pair") come last, the strongest first.
         """
@@ -273,7 +273,9 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
         for each in self._choices:
             became, n_features = "left out", 0
             if each.encoder is not None:
-                became = "levels" if getattr(each.encoder, "categories", ()) else each.encoder.kind
+                became = (
+                    "categorical" if getattr(each.encoder, "categories", ()) else each.encoder.kind
+                )
                 n_features = len(type(self._encoder)([each.encoder]).names)
             rows.append((became, n_features, each.reason))
         names = [each.column for each in self._choices]

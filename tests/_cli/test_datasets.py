@@ -207,7 +207,7 @@ class TestProfile:
         assert found["n_rows"] == 800
         assert [row["column"] for row in found["columns"]] == ["a", "b", "c"]
         assert found["columns"][0]["mean"] == expected.columns.loc["a", "mean"]
-        assert found["class_shares"][0] == {"block": "all", "late": 0.25, "on time": 0.75}
+        assert found["class_fractions"][0] == {"block": "all", "late": 0.25, "on time": 0.75}
         assert found["target"] is None
         assert len(found["blocks"]) == 12
         assert found["blocks"][2]["block"] == 0

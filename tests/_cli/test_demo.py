@@ -47,7 +47,7 @@ def test_the_optimum_is_that_of_scikit_learn(result):
 
 
 def test_the_model_is_good_on_held_out_days(result):
-    assert result["held_out"]["roc_auc"] > 0.8
+    assert result["test_metrics"]["roc_auc"] > 0.8
 
 
 def test_it_writes_datasets_model_and_plot(result, folder):
@@ -56,7 +56,7 @@ def test_it_writes_datasets_model_and_plot(result, folder):
     assert (folder / "flights.png").read_bytes().startswith(b"\x89PNG")
     test = pd.read_parquet(folder / "test.parquet")
     model = dml.load_model(folder / "model.zarr")
-    accuracy = result["held_out"]["accuracy"]
+    accuracy = result["test_metrics"]["accuracy"]
     assert model.score(test, test["late"]) == pytest.approx(accuracy, abs=1e-4)
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder, summarize_block
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget, summarize_block
 from dask_dml.errors import DataError
 
 NAMES = ("distance", "speed", "delay")
@@ -231,20 +231,20 @@ def test_labels_become_class_numbers_and_weights_are_multiplied_by_class_weights
     classes = np.array(labels)
     factors = np.arange(len(labels)) + 0.5
     weight = rng.random(200).astype(np.float32)
-    target, none, _ = TargetEncoder(classes).encode(classes[codes], None)
+    target, none, _ = EncodeTarget(classes).encode(classes[codes], None)
     np.testing.assert_array_equal(target, codes)
     assert none is None
-    target, found, _ = TargetEncoder(classes, factors).encode(classes[codes], weight)
+    target, found, _ = EncodeTarget(classes, factors).encode(classes[codes], weight)
     np.testing.assert_array_equal(target, codes)
     np.testing.assert_allclose(found, weight.astype(float) * factors[codes], rtol=1e-15)
     np.testing.assert_array_equal(
-        TargetEncoder(classes, factors).encode(classes[codes], None)[1], factors[codes]
+        EncodeTarget(classes, factors).encode(classes[codes], None)[1], factors[codes]
     )
 
 
 def test_numbers_stay_numbers():
     y = np.array([1, 2, 3], dtype=">i4")
-    target, weight, _ = TargetEncoder().encode(y, None)
+    target, weight, _ = EncodeTarget().encode(y, None)
     np.testing.assert_array_equal(target, [1.0, 2.0, 3.0])
     assert target.dtype == np.float64
     assert weight is None

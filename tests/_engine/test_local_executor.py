@@ -11,7 +11,7 @@ from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummaryQuery, TargetEncoder, summarize_block
+from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarize_block
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum
@@ -44,7 +44,7 @@ def source(chunks=CHUNKS, sparse=False, weighted=True):
     )
 
 
-ENCODER = TargetEncoder(np.array(["no", "yes"]), np.array([1.0, 2.0]))
+ENCODER = EncodeTarget(np.array(["no", "yes"]), np.array([1.0, 2.0]))
 SURVEY = DataSummaryQuery(TargetKind.CLASSES, NAMES)
 REQUEST = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.4]]), np.zeros(P), 2)
 
@@ -154,7 +154,7 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
     try:
         with np.errstate(over="ignore"):
             survey = executor.ask(DataSummaryQuery(TargetKind.NUMBERS, ("a",)))
-            executor.derive(TargetEncoder())
+            executor.derive(EncodeTarget())
             problem = Problem(SquaredLoss(), L2Penalty(1.0), 1e50, survey.total, True)
             run = RunSpec("r7", "newton", "SquaredLoss", 2, 1, 1, 5, 1e-8)
             with pytest.raises(FitError, match=r"objective is inf .*rescale") as caught:

@@ -37,7 +37,7 @@ def test_the_rows_of_a_gram_matrix_come_from_all_parts_of_a_block(n, share):
     # One column for each quarter of the rows: its diagonal entry counts the rows drawn there.
     X = np.zeros((n, 4))
     X[np.arange(n), np.arange(n) * 4 // n] = 1.0
-    request = Request(LogisticLoss(), np.zeros((1, 4)), np.zeros(4), 2, gram_share=share)
+    request = Request(LogisticLoss(), np.zeros((1, 4)), np.zeros(4), 2, gram_fraction=share)
     gram = block_statistics(request, X, np.zeros(n), None).gram
     assert np.trace(gram) == pytest.approx(0.25 * n, rel=1e-12)
     if n >= 2048:
@@ -56,8 +56,10 @@ def test_a_gram_matrix_of_some_rows_comes_with_the_gradient_of_all(loss, columns
     theta /= columns**0.5
     request = Request(loss, theta, np.zeros(columns), 2)
     whole = block_statistics(request, X, y, weight)
-    for share, gram_share in ((1.0, 0.3), (0.6, 0.5)):
-        part = block_statistics(replace(request, share=share, gram_share=gram_share), X, y, weight)
+    for share, gram_fraction in ((1.0, 0.3), (0.6, 0.5)):
+        part = block_statistics(
+            replace(request, share=share, gram_fraction=gram_fraction), X, y, weight
+        )
         if share == 1.0:
             assert part.loss == pytest.approx(whole.loss, rel=1e-12)
             np.testing.assert_allclose(part.gradient, whole.gradient, rtol=1e-8, atol=1e-8)
@@ -65,7 +67,7 @@ def test_a_gram_matrix_of_some_rows_comes_with_the_gradient_of_all(loss, columns
         assert part.loss == pytest.approx(whole.loss, rel=0.1)
         assert np.trace(part.gram) == pytest.approx(np.trace(whole.gram), rel=0.15)
         # Not scaled up, it is below the Gram matrix of all rows. Bounds of the gap rely on that.
-        below = share * lower_bound_factor(gram_share) * part.gram
+        below = share * lower_bound_factor(gram_fraction) * part.gram
         left = np.linalg.eigvalsh(whole.gram - below)
         assert left[0] >= -1e-12 * left[-1]
 
@@ -75,7 +77,7 @@ def test_rows_with_a_large_curvature_are_drawn_more_often():
     theta = np.append(X[y == 1].mean(axis=0) - X[y == 0].mean(axis=0), 0.0)[None] * 200.0
     request = Request(LogisticLoss(), theta, np.zeros(300), 2)
     whole = block_statistics(request, X, y, None).gram
-    few = block_statistics(replace(request, gram_share=0.25), X, y, None).gram
+    few = block_statistics(replace(request, gram_fraction=0.25), X, y, None).gram
     uniform = block_statistics(replace(request, share=0.25), X, y, None).gram
     apart = [np.linalg.norm(gram - whole) for gram in (few, uniform)]
     assert apart[0] < 0.5 * apart[1]

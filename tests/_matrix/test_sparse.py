@@ -12,7 +12,7 @@ from support.losses import reference_statistics
 from support.queries import survey_rows
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut, summarize_block
+from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment, summarize_block
 from dask_dml._loss.losses import (
     HuberLoss,
     LogisticLoss,
@@ -138,7 +138,7 @@ def test_held_out_rows_are_scored_like_dense_ones(loss, monkeypatch):
     dense, target = X.toarray(), target_of(loss, y)
     theta = 0.3 * np.random.default_rng(0).normal(size=(2, 4, loss.n_outputs, 13))
     asked = ValidationRequest(Accuracy(), theta, np.full(12, 0.3))
-    held_out = HeldOut(np.arange(700) % 2, weight)
+    held_out = FoldAssignment(np.arange(700) % 2, weight)
     expected = asked.evaluate(EncodedBlock(dense, target, None, held_out))
     monkeypatch.setattr(scipy.sparse.csr_array, "toarray", None)
     found = asked.evaluate(EncodedBlock(X, target, None, held_out))

@@ -1,4 +1,4 @@
-"""The whole way from Parquet files of raw columns to a saved model and its held-out AUC."""
+"""The whole way from Parquet files of raw columns to a saved model and its test AUC."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def bench_parquet(scale: float) -> Part:
                 "x",
                 1.0,
                 f"{whole_s:.3g} s; reading takes {reading_s:.3g} s and the rounds {fit_s:.3g} s; "
-                f"held-out AUC {auc[0]:.3f}",
+                f"test AUC {auc[0]:.3f}",
             ),
             Figure(
                 f"{name}, a worker's memory over its limit",

@@ -98,7 +98,7 @@ def bench_tables(scale: float, python: str) -> Part:
     for name, table in tables.items():
         loss = held_out_loss(ours, table)
         detail = f"{loss:.4f} and {theirs[name]:.4f}, {len(table):,} rows"
-        what = f"held-out log loss of {name}, over that with skrub"
+        what = f"test log loss of {name}, over that with skrub"
         figures.append(Figure(what, loss / theirs[name], "x", 1.01, detail))
     X, y = tables["loans"].drop(columns="target"), tables["loans"]["target"]
     return Part([*figures, time_of_one_row("predicting one row", ours().fit(X, y), X.iloc[[0]])])

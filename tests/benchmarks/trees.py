@@ -53,8 +53,8 @@ def _loss_ratio(y: Array, ours: Array, theirs: Array) -> float:
     return log_loss(y, ours) / log_loss(y, theirs)
 
 
-AUC = Quality("held-out AUC below that of LightGBM", _lower_auc, "", 0.001)
-LOSS = Quality("held-out log loss over that of LightGBM", _loss_ratio, "x", 1.002)
+AUC = Quality("test AUC below that of LightGBM", _lower_auc, "", 0.001)
+LOSS = Quality("test log loss over that of LightGBM", _loss_ratio, "x", 1.002)
 
 
 class Work(NamedTuple):
@@ -90,7 +90,7 @@ WORKS = {
         AUC,
     ),
     "trees-categories": Work(
-        _TITLE + "x 28, of which 5 categories of up to 1,000 levels",
+        _TITLE + "x 28, of which 5 categories of up to 1,000 categories",
         2_000_000,
         synthetic.tabular,
         GROWN._replace(categories=tuple(range(23, 28))),
@@ -98,7 +98,7 @@ WORKS = {
         AUC,
     ),
     "trees-orders": Work(
-        _TITLE + "orders with 14 numbers and 6 categories of 1,066 levels",
+        _TITLE + "orders with 14 numbers and 6 categories of 1,066 categories",
         8_000_000,
         code_orders,
         GROWN._replace(categories=tuple(range(14, 20))),
@@ -218,7 +218,7 @@ def bench_trees(work: Work, scale: float, python: str) -> Part:
     for run in (ours, *others.values()):
         if run.probability is not None:
             auc, loss = (f(test_y, run.probability) for f in (roc_auc_score, log_loss))
-            run.remark += f" held-out AUC {auc:.4f}, log loss {loss:.4f}"
+            run.remark += f" test AUC {auc:.4f}, log loss {loss:.4f}"
         seconds = run.median_s if run.seconds else None
         contenders.append(Contender(title, run.program, seconds, None, run.remark.strip()))
     return Part(figures, contenders)

@@ -62,7 +62,7 @@ def bench_asynchronous(scale: float) -> Part:
             Figure(
                 f"time of an asynchronous fit to a certified gap of {TOL:g}, {what}",
                 free / in_step,
-                "of the time in step",
+                "of the synchronous time",
                 target,
                 f"{free:.0f} and {in_step:.0f} units; flights of 2013, virtual clock",
             )

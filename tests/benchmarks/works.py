@@ -326,7 +326,7 @@ WORKS |= {
     for name, (title, data) in _EASIER.items()
 }
 
-_TABLE = "{:,} orders with 14 numbers and 6 categories of 1,066 levels"
+_TABLE = "{:,} orders with 14 numbers and 6 categories of 1,066 categories"
 # For each benchmark, the model, the target column and the objective.
 _ORDERS = {
     "orders": ("logistic", "returned", Task("logistic", 1.0)),

@@ -111,8 +111,8 @@ def test_the_history_has_the_losses_of_training_and_held_out_rows(table):
     model = make_trees(early_stopping=True).fit(*table)
     history = model.history_
     np.testing.assert_array_equal(history["objective"], -model.train_score_[1:])
-    np.testing.assert_array_equal(history["held_out"], -model.validation_score_[1:])
-    assert "held_out" not in make_trees(early_stopping=False).fit(*table).history_
+    np.testing.assert_array_equal(history["validation_loss"], -model.validation_score_[1:])
+    assert "validation_loss" not in make_trees(early_stopping=False).fit(*table).history_
 
 
 def test_raw_rows_for_the_last_step_of_a_pipeline_are_refused_with_the_remedy(table):
@@ -152,4 +152,4 @@ def test_the_report_has_metrics_both_curves_and_the_columns_by_importance(table,
     largest = json.dumps([first, float(model.feature_importances_.max())])
     assert f'"kind": "importance", "values": [{largest}' in page
     assert '"AUC"' in page
-    assert f'"held_out": [{model.history_["held_out"].iloc[0]}' in page
+    assert f'"validation_loss": [{model.history_["validation_loss"].iloc[0]}' in page

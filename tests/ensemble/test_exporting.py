@@ -78,7 +78,7 @@ def test_other_programs_find_the_numbers_of_levels_in_the_file(tmp_path, rows):
     )
     model.to_onnx(tmp_path / "model.onnx")
     session = onnxruntime.InferenceSession(tmp_path / "model.onnx")
-    levels = json.loads(session.get_modelmeta().custom_metadata_map["levels"])
+    levels = json.loads(session.get_modelmeta().custom_metadata_map["categories"])
     numbers = X.assign(kind=X["kind"].map({name: i for i, name in enumerate(levels["kind"])}))
     (found,) = session.run(None, {"X": numbers.to_numpy(np.float64)})
     np.testing.assert_allclose(found, model.predict(X), rtol=1e-5, atol=1e-6)

@@ -85,8 +85,8 @@ def test_columns_and_blocks_of_every_layout_have_the_statistics_of_pandas(tmp_pa
         rows = slice(*ds.grid.row_bounds(i))
         assert_rows(found.blocks.loc[i], frame[rows])
         shares = pd.Series(y[rows]).value_counts(normalize=True)
-        assert found.class_shares.loc[i, "late"] == pytest.approx(shares["late"])
-    assert found.class_shares.loc["all"].tolist() == pytest.approx([0.334, 0.666])
+        assert found.class_fractions.loc[i, "late"] == pytest.approx(shares["late"])
+    assert found.class_fractions.loc["all"].tolist() == pytest.approx([0.334, 0.666])
     assert found.class_counts.sum().tolist() == [334, 666]
     assert found.target is None
     pd.testing.assert_frame_equal(dml.profile(str(store)).blocks, found.blocks)
@@ -112,7 +112,7 @@ def test_columns_and_blocks_of_every_layout_have_the_statistics_of_pandas(tmp_pa
 def test_arrays_and_frames_are_profiled_too(frame, given):
     found = dml.profile(given(frame))
     assert_rows(found.columns.set_axis(frame.columns), frame, exact=False)
-    assert found.class_shares is None
+    assert found.class_fractions is None
     assert found.class_counts is None
     assert found.target is None
 
@@ -132,7 +132,7 @@ def test_a_numeric_target_has_the_statistics_of_a_column(tmp_path, frame):
     y = np.random.default_rng(2).gamma(2.0, size=N_ROWS)
     ds = dml.write_dataset(tmp_path / "d.zarr", frame, y, chunks=300, target="delay")
     found = dml.profile(ds)
-    assert found.class_shares is None
+    assert found.class_fractions is None
     assert found.target.index.tolist() == ["all", 0, 1, 2, 3]
     parts = {"all": y, 0: y[:300], 3: y[900:]}
     for key, part in parts.items():
@@ -147,7 +147,7 @@ def test_a_numeric_target_has_the_statistics_of_a_column(tmp_path, frame):
 def test_labels_of_every_kind_are_counted(tmp_path, labels):
     y = np.repeat(labels, 100)  # sorted: no block has all classes
     ds = dml.write_dataset(tmp_path / "d.zarr", np.zeros((len(y), 1)), y, chunks=100)
-    shares = dml.profile(ds).class_shares
+    shares = dml.profile(ds).class_fractions
     assert shares.columns.tolist() == sorted(labels.tolist())
     assert shares.loc["all"].tolist() == pytest.approx([1 / len(labels)] * len(labels))
     for i, label in enumerate(labels.tolist()):
@@ -370,7 +370,7 @@ class TestOwners:
     def test_a_store_without_a_target_is_profiled(self, stores, frame):
         found = dml.profile(stores[1])
         assert_rows(found.columns, frame[["c", "g"]].astype(float), exact=False)
-        assert found.class_shares is None
+        assert found.class_fractions is None
         assert found.target is None
 
     def test_joined_stores_are_refused_by_name(self, stores):

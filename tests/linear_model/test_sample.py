@@ -11,7 +11,7 @@ from support.queries import survey_rows
 
 import dask_dml as dml
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, TargetEncoder
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import RoundResult, TreeSum
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
@@ -89,7 +89,7 @@ def test_the_start_is_near_the_optimum(higgs):
     X, y = higgs
     survey = surveyed(X, y, SHARE)
     problem = Problem(LogisticLoss(), L2Penalty(1.0), 1.0, survey, True)
-    encoder = TargetEncoder(survey.classes)
+    encoder = EncodeTarget(survey.classes)
     start, passes = solve_sample(problem, encoder, RoundResult(survey, 0.0, {}, 0))
     model = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-10).fit(
         X.astype(np.float64), y
@@ -108,7 +108,7 @@ def test_sums_over_the_sample_estimate_those_over_all_rows(higgs):
     survey = surveyed(X, y, SHARE)
     problem = Problem(LogisticLoss(), L2Penalty(1.0), 1.0, survey, True)
     request = problem.request(Ask(problem.start(), 2))
-    with open_sample(TargetEncoder(survey.classes), survey) as sample:
+    with open_sample(EncodeTarget(survey.classes), survey) as sample:
         some = problem.evaluation(problem.start(), sample.executor.ask(request).total)
         assert sample.fraction == SHARE
     sums = block_statistics(request, X, y.astype(np.int32), None)
@@ -125,7 +125,7 @@ def test_sums_over_the_sample_estimate_those_over_all_rows(higgs):
 def test_a_sample_without_weight_is_not_kept(higgs):
     X, y = higgs
     survey = surveyed(X, y, SHARE, np.zeros(N_ROWS))
-    with open_sample(TargetEncoder(survey.classes), survey) as sample:
+    with open_sample(EncodeTarget(survey.classes), survey) as sample:
         assert sample is None
 
 

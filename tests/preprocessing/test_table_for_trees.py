@@ -64,7 +64,7 @@ def test_numbers_stay_and_text_becomes_categories(orders, model):
     assert "other" in features["merchant"].cat.categories
     found = model[0].describe()
     assert found["became"].tolist() == [
-        "left out", "levels", "levels", "number", "number", "number", "time",
+        "left out", "categorical", "categorical", "number", "number", "number", "time",
     ]  # fmt: skip
     assert found["features"].sum() == features.shape[1]
 

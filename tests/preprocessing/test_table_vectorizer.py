@@ -63,12 +63,12 @@ def test_each_column_becomes_what_it_is(model):
     found = model[0].describe()
     assert found["became"].to_dict() == {
         "order_id": "left out",
-        "merchant": "levels",
-        "country": "levels",
+        "merchant": "categorical",
+        "country": "categorical",
         "amount": "number",
         "height": "number",
         "is_gift": "number",
-        "items": "levels",
+        "items": "categorical",
         "ordered_at": "time",
         "currency": "left out",
         "comment": "left out",
@@ -206,7 +206,7 @@ def test_a_column_may_be_text_in_one_partition_and_numbers_in_another():
     frame = dd.from_delayed([delayed(part) for part in parts], meta=parts[0], verify_meta=False)
     found = TableVectorizer().fit(frame)
     described = found.describe()
-    assert described["became"].tolist() == ["number", "levels"]
+    assert described["became"].tolist() == ["number", "categorical"]
     assert "5 non-numeric values" in described.loc["x", "reason"]
     assert found.get_feature_names_out().tolist() == ["x", "x=missing", "c=1", "c=2", "c=b"]
     assert np.isfinite(np.asarray(found.transform(frame))).all()
@@ -391,7 +391,7 @@ def test_amounts_in_text_are_numbers(customers, write, tmp_path):
 )
 def test_codes_in_text_are_no_numbers(write):
     table = pd.DataFrame({"code": [write(i % 40) for i in range(400)]})
-    assert TableVectorizer().fit(table).describe()["became"].tolist() == ["levels"]
+    assert TableVectorizer().fit(table).describe()["became"].tolist() == ["categorical"]
 
 
 def test_free_text_can_become_hashed_words():
@@ -526,7 +526,7 @@ def test_answers_and_prices_with_three_decimals_are_no_amounts():
     answers = ["1", "2", "3", "4", "5", "1,2", "1,3", "2,3", "2,5", "3,4", "4,5", "1,5"] * 10
     prices = [f"${price:.3f}" for price in np.linspace(3.0, 4.0, len(answers))]
     fitted = TableVectorizer().fit(pd.DataFrame({"answers": answers, "prices": prices}))
-    assert fitted.describe()["became"].tolist() == ["levels", "left out"]
+    assert fitted.describe()["became"].tolist() == ["categorical", "left out"]
 
 
 def test_rows_may_be_what_services_send(orders, model):

@@ -61,7 +61,7 @@ def as_table(
         title = titles[j] if titles else group[0].partition("=")[0]
         categories = [name.removeprefix(f"{title}=") for name in group]
         while title in table:
-            title = f"{title}: levels"
+            title = f"{title}: categories"
         table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(categories))
     return table
 

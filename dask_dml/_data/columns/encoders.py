@@ -193,7 +193,7 @@ class CategoryEncoder:
     has_missing: bool = False
     is_dense: bool = False
 
-    kind: ClassVar[str] = "levels"
+    kind: ClassVar[str] = "categorical"
     expected: ClassVar[str] = ""
 
     @cached_property

@@ -284,7 +284,7 @@ class WorkerHelper(WorkerPlugin):
             "dml_probe": self.probe,
             "dml_state": self.read_status,
             "dml_call": self.handle_rpc,
-            "dml_open_wire": self.open_transport,
+            "dml_open_transport": self.open_transport,
         }
         worker.handlers.update(self._handlers)
         # A worker without a nanny may be running inside the client's process.

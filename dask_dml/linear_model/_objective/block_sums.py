@@ -115,10 +115,10 @@ def sum_block(request: Request, block: EncodedBlock) -> Statistics:
         gram = _sum_columns(request, request.columns, block)
         return replace(sum_block(replace(request, order=1), block), gram=gram)
     if not isinstance(X, np.ndarray):
-        if request.order == 1 or request.gram_share == 1.0:
+        if request.order == 1 or request.gram_fraction == 1.0:
             return _sum_implicit(request, block)
-        drawn = sample_rows(len(target), request.gram_share)
-        gram = _sum_sample(replace(request, gram_share=1.0), block, drawn).gram
+        drawn = sample_rows(len(target), request.gram_fraction)
+        gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
         return replace(sum_block(replace(request, order=1), block), gram=gram)
     from dask_dml._loss.kernels import compiled_loss, make_loss_evaluator
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS
@@ -127,10 +127,10 @@ def sum_block(request: Request, block: EncodedBlock) -> Statistics:
     loss = compiled_loss(request.loss)
     if loss is None or (request.order == 2 and X.shape[1] > GRAM_COLUMNS):
         return sum_by_blas(make_loss_evaluator(request.loss), request, block)
-    gram_share = request.gram_share if request.order == 2 else 0.0
+    gram_fraction = request.gram_fraction if request.order == 2 else 0.0
     arrays = X, target, block.weight
     return Statistics(
-        len(target), *sum_rows(loss, request.theta, request.center, gram_share, *arrays)
+        len(target), *sum_rows(loss, request.theta, request.center, gram_fraction, *arrays)
     )
 
 
@@ -248,9 +248,9 @@ def sum_by_blas(
                 loss_sum += float(weight[span] @ terms.loss)
                 terms = terms.apply_weight(weight[span])
             gradient += terms.gradient.T @ design
-            if terms.hessian is not None and request.gram_share < 1.0:
+            if terms.hessian is not None and request.gram_fraction < 1.0:
                 drawn, factors = draw_by_hessian(
-                    generator, request.gram_share, terms.hessian, terms.coupling
+                    generator, request.gram_fraction, terms.hessian, terms.coupling
                 )
                 design, terms = design[drawn], terms.take(drawn).apply_weight(factors)
             for k, j, pair_weight in iterate_pairs(terms):

@@ -28,8 +28,8 @@ from dask_dml._engine.data_summary import (
     EncodedBlock,
     EncodedQuery,
     EncodedTarget,
-    HeldOut,
-    TargetEncoder,
+    EncodeTarget,
+    FoldAssignment,
     aligned_weight,
 )
 from dask_dml._engine.query import Block, Step, SumRecord
@@ -197,13 +197,13 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
 
 @dataclass(frozen=True, slots=True)
 class FoldEncoder(Step):
-    """Encodes targets like `TargetEncoder`, and assigns rows to folds.
+    """Encodes targets like `EncodeTarget`, and assigns rows to folds.
 
     `folds` has one entry per block; see `make_folds`. Validation scores use the sample weights but
     not the class weights.
     """
 
-    target: TargetEncoder
+    target: EncodeTarget
     folds: Sequence[BlockFolds]
 
     name = TARGET
@@ -213,7 +213,9 @@ class FoldEncoder(Step):
         target, weight, _ = self.target.encode(block.y, block.sample_weight)
         folds = self.folds[0 if len(self.folds) == 1 else block.number]
         fold = folds.assign(target) if isinstance(folds, RunningFolds) else folds
-        return EncodedTarget(target, weight, HeldOut(fold, aligned_weight(block.sample_weight)))
+        return EncodedTarget(
+            target, weight, FoldAssignment(fold, aligned_weight(block.sample_weight))
+        )
 
     def for_block(self, number: int) -> FoldEncoder:
         return replace(self, folds=self.folds[number : number + 1] or self.folds)

@@ -162,14 +162,14 @@ class Problem:
 
     def request(self, ask: Ask) -> Request:
         """Build the query that computes the evaluation a solver asked for."""
-        point, order, share, gram_share, terms, gram_dtype, preconditioner_point, draw = ask
+        point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point, draw = ask
         columns = None if terms is None else terms[terms < len(self.center)]
         preconditioner = None
         if preconditioner_point is not None:
             preconditioner = Preconditioner(
                 self._theta(preconditioner_point), self.multiplier, self._strengths
             )
-        rows = order, share, gram_share, columns, gram_dtype, preconditioner, draw
+        rows = order, share, gram_fraction, columns, gram_dtype, preconditioner, draw
         return Request(self.loss, self._theta(point), self.center, *rows, ask.description)
 
     @property

@@ -25,7 +25,7 @@ class Ask(NamedTuple):
     point: Array  # shape (d,)
     order: int  # 1 for the value and gradient, 2 to include the Hessian
     share: float = 1.0  # fraction of the rows to evaluate, drawn at random
-    gram_share: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
+    gram_fraction: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
     # Sorted indices of the terms (coefficients) to compute the Hessian for, or None for all terms.
     # The point must be zero in every other term.
     terms: NDArray[np.intp] | None = None
@@ -39,7 +39,7 @@ class Ask(NamedTuple):
     @property
     def is_whole_hessian(self) -> bool:
         """Whether this asks for the exact Hessian over all rows and all terms."""
-        is_exact = self.share * self.gram_share == 1.0 and self.gram_dtype == np.float64
+        is_exact = self.share * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
         return self.order == 2 and is_exact and self.terms is None
 
     @property
@@ -51,9 +51,9 @@ class Ask(NamedTuple):
         if self.order == 1:
             return f"gradient{rows}"
         hessian = "Hessian" if self.terms is None else f"Hessian of {len(self.terms)} terms"
-        if self.gram_share == 1.0:
+        if self.gram_fraction == 1.0:
             return f"gradient and {hessian}{rows}"
-        share = 100.0 * self.share * self.gram_share
+        share = 100.0 * self.share * self.gram_fraction
         return f"gradient{rows}, and {hessian} of {share:.3g} % of the rows"
 
 
@@ -89,7 +89,7 @@ class Request(EncodedQuery[Statistics]):
     # estimate by `_matrix.sampling.lower_bound_factor`.
     order: int
     share: float = 1.0
-    gram_share: float = 1.0
+    gram_fraction: float = 1.0
     # Sorted indices of the features to include in the Gram matrix in addition to the intercept, or
     # None for all. The coefficients of all other features must be zero.
     columns: NDArray[np.intp] | None = None

@@ -201,7 +201,7 @@ class JointNewton(Solver[GridState]):
                 return self.leave_one_out(joint)
             return ValidationRequest(self.metric, joint.trial[self.scored], first.center)
         points, fraction = self._plan(joint, unsolved)
-        asked = (Request(first.loss, at, first.center, 2, gram_share=fraction) for at in points)
+        asked = (Request(first.loss, at, first.center, 2, gram_fraction=fraction) for at in points)
         return FoldRequest(tuple(asked), self.n_folds)
 
     def tell(self, state: GridState, query: Query[Any], answer: Any) -> GridState:
@@ -225,7 +225,7 @@ class JointNewton(Solver[GridState]):
     ) -> JointState:
         """Move every unsolved model to the best evaluated point, and compute its next step."""
         points = np.stack([asked.theta for asked in request.requests])
-        fraction = request.requests[0].gram_share
+        fraction = request.requests[0].gram_fraction
         trial, new = state.trial, deepcopy(state)
 
         @cache

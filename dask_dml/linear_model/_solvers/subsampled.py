@@ -64,11 +64,11 @@ class SubsampledState(QuasiNewtonState):
     Only the curvature pairs since the last update of the preconditioner are kept.
     """
 
-    gram_share: float  # fraction of the stage's rows for the next Hessian; 0 for no Hessian
+    gram_fraction: float  # fraction of the stage's rows for the next Hessian; 0 for no Hessian
     # If nonzero, the next round only computes a Hessian at `point`, on this fraction of the first
     # subsample. The value and gradient there are already known. 0 means an ordinary round.
     look: float = 0.0
-    metric_share: float = 0.0  # fraction of all rows used for the preconditioner
+    preconditioner_fraction: float = 0.0  # fraction of all rows used for the preconditioner
     # Fraction of all rows in the last Hessian that failed to certify the point.
     certified_share: float = 0.0
     # Smallest eigenvalue of the preconditioner, scaled by `Goal.row_extent`; inf before the last
@@ -102,10 +102,10 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     name: str = "subsampled-newton"
 
     def start(self, point: Array) -> SubsampledState:
-        gram_share = self.first_rows / (self.fractions[0] * self.n_rows)
+        gram_fraction = self.first_rows / (self.fractions[0] * self.n_rows)
         empty = np.empty((0, 0))
         return SubsampledState.at(
-            point, share=self.fractions[0], gram_share=gram_share, factor=empty
+            point, share=self.fractions[0], gram_fraction=gram_fraction, factor=empty
         )
 
     @property
@@ -123,10 +123,10 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         if state.look:
             dtype = np.float64 if np.isfinite(state.value) else self._preconditioner_dtype
             return Ask(state.point, 2, self.fractions[0], state.look, gram_dtype=dtype)
-        if not state.gram_share:
+        if not state.gram_fraction:
             return Ask(state.trial, 1, state.share)
         dtype = np.float64 if state.share == 1.0 else self._preconditioner_dtype
-        return Ask(state.trial, 2, state.share, state.gram_share, gram_dtype=dtype)
+        return Ask(state.trial, 2, state.share, state.gram_fraction, gram_dtype=dtype)
 
     @property
     def _preconditioner_dtype(self) -> GramDtype:
@@ -142,7 +142,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         if (shorter := backtrack(state, evaluation.value)) is not None:
             if state.n_trials >= 30:
                 return self._end_stage(state)
-            return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_share=0.0)
+            return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_fraction=0.0)
         if state.n_trials and is_negligible(state.size, state.value - evaluation.value):
             # The line search made no measurable progress. If the gap can be bounded for this loss,
             # report convergence, so that `Newton` runs next and computes the bound.
@@ -151,8 +151,8 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         state = state.accept_pair(evaluation, state.step * state.direction)
         # A Hessian from this round replaces the preconditioner if it used at least about as many
         # rows, because it was computed at a more recent point.
-        fraction = state.gram_share * state.share
-        if fraction > 0.9 * state.metric_share:
+        fraction = state.gram_fraction * state.share
+        if fraction > 0.9 * state.preconditioner_fraction:
             state = self._update_preconditioner(state, fraction, evaluation)
         return self._choose_direction(state, evaluation)
 
@@ -172,7 +172,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
             least = estimate_least_eigenvalue(factor, extent)
         return replace(
             state,
-            metric_share=fraction,
+            preconditioner_fraction=fraction,
             least_eigenvalue=least,
             factor=factor,
             steps=state.steps[:0],
@@ -216,7 +216,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
             fraction = 0.0 if sample_fraction else self._choose_certifying_fraction(state, ratio)
         if not (sample_fraction or fraction):
             fraction = self._choose_hessian_fraction(state, ratio)
-        return replace(state, look=sample_fraction, gram_share=fraction)
+        return replace(state, look=sample_fraction, gram_fraction=fraction)
 
     def _use_sample_hessian(
         self, state: SubsampledState, evaluation: Evaluation
@@ -239,16 +239,16 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
     ) -> SubsampledState:
         """Bound the gap, and stop if it is small enough or no preconditioner can improve it."""
-        tol, bound_factor = self.goal.tol, lower_bound_factor(state.gram_share)
+        tol, bound_factor = self.goal.tol, lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
-        is_exact = is_rounding and bool(state.gram_share or not self._is_certifiable)
+        is_exact = is_rounding and bool(state.gram_fraction or not self._is_certifiable)
         # `lower_bound_gap` factorises the Hessian, so call it only if its bound can meet `tol`.
         # That bound is roughly the predicted relative decrease, `state.relative`, divided by
         # `bound_factor`, the fraction of the full Hessian that the subsample is known to provide.
-        if self._is_certifiable and state.gram_share and state.relative <= tol * bound_factor:
+        if self._is_certifiable and state.gram_fraction and state.relative <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
-            state = replace(state, gap=gap, certified_share=state.gram_share)
+            state = replace(state, gap=gap, certified_share=state.gram_fraction)
             if gap <= tol:
                 state = self._improve(state, evaluation)
             # If even the full Hessian gives no bound, stop and leave that to Newton's method.
@@ -258,7 +258,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     def _improve(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Take one more step without an evaluation, if the bound after it is still small enough."""
         direction = state.direction
-        if state.gram_share == 1.0:
+        if state.gram_fraction == 1.0:
             newton = certify_newton_step(state.point, evaluation, self.goal)
             direction, gap, enough = newton.direction, newton.gap_after, state.gap
         else:
@@ -270,7 +270,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return replace(
             state,
             share=min(s for s in self.fractions if s > state.share),
-            gram_share=0.0,
+            gram_fraction=0.0,
             # The first stage's preconditioner was computed at the starting point, which may be far
             # from here, so recompute it.
             look=1.0 if state.share == self.fractions[0] else 0.0,
@@ -305,7 +305,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         """Estimate the convergence rate: the ratio of successive predicted decreases."""
         if n_steps := len(state.steps):
             return float(min((state.relative / state.expected) ** (1.0 / n_steps), 0.99))
-        return min(2.0 * self.n_terms / (state.metric_share * self.n_rows), 0.5)
+        return min(2.0 * self.n_terms / (state.preconditioner_fraction * self.n_rows), 0.5)
 
     def _choose_sample_fraction(self, state: SubsampledState, ratio: float) -> float:
         """Choose the fraction of the first subsample whose Hessian should certify the point.
@@ -354,7 +354,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         # would pay for it.
         fraction = state.share
         n_left = np.log(enough / state.relative) / np.log(ratio)
-        more = min(1.25 * state.metric_share, fraction)
+        more = min(1.25 * state.preconditioner_fraction, fraction)
         is_worth_it = 0.5 * n_left * (fraction + self._round_cost) > self._gram_cost * more
         return more / fraction if is_worth_it else 0.0
 

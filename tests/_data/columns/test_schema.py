@@ -14,7 +14,7 @@ from sklearn.pipeline import make_pipeline
 import dask_dml as dml
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError
-from dask_dml.inspection._test_pass import run_test_pass
+from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.linear_model import Ridge
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
 

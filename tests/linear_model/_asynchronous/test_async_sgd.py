@@ -11,7 +11,7 @@ import pytest
 from support.queries import encoded_block
 from support.simulation.training import SimulatedTraining
 
-from dask_dml._engine.data_summary import TargetEncoder
+from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._asynchronous.async_sgd import AsynchronousDescent
 from dask_dml.linear_model._objective.local_steps import StepRequest
@@ -62,7 +62,7 @@ class Rows:
         request = StepRequest(RULE, np.ones((1, 2)), seed, True, 0.0, state)
         progress = DescentProgress(-math.inf, max_iter, 5, False, RULE.eta)
         shares = np.full(N_BLOCKS, 1.0 / N_BLOCKS)
-        local = LocalDescent(request, progress, math.inf, TargetEncoder(), N_ROWS, N_BLOCKS)
+        local = LocalDescent(request, progress, math.inf, EncodeTarget(), N_ROWS, N_BLOCKS)
         descent = AsynchronousDescent(local, shares)
         assigned = np.split(np.arange(N_BLOCKS), 4)
         run = SimulatedTraining(

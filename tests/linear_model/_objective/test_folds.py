@@ -11,7 +11,12 @@ from hypothesis import strategies as st
 from sklearn.model_selection import KFold, StratifiedKFold
 
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetEncoder, summarize_block
+from dask_dml._engine.data_summary import (
+    EncodedBlock,
+    EncodeTarget,
+    FoldAssignment,
+    summarize_block,
+)
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import LogisticLoss
 from dask_dml.errors import DataError
@@ -69,7 +74,7 @@ def test_stratified_folds_are_scikit_learns(labels, n_folds):
             stratified_folds(survey, len(chunks), n_folds)
         return
     encoder = FoldEncoder(
-        TargetEncoder(survey.classes),
+        EncodeTarget(survey.classes),
         stratified_folds(survey, len(chunks), n_folds),
     )
     expected = held_out_by(StratifiedKFold(n_folds), y)
@@ -83,7 +88,7 @@ def test_consecutive_folds_are_scikit_learns(chunks, n_folds):
         with pytest.raises(DataError, match="number of samples"):
             consecutive_folds(chunks, n_folds)
         return
-    encoder = FoldEncoder(TargetEncoder(), consecutive_folds(chunks, n_folds))
+    encoder = FoldEncoder(EncodeTarget(), consecutive_folds(chunks, n_folds))
     np.testing.assert_array_equal(folds_of_rows(encoder, y, chunks), held_out_by(KFold(n_folds), y))
 
 
@@ -103,10 +108,12 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
     folds = np.array(folds)
     request = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.5, 0.2]]), np.ones(4), 2)
     asked = FoldRequest((request,), 4)
-    whole = asked.evaluate(EncodedBlock(X, y, weight, HeldOut(folds, None)))
+    whole = asked.evaluate(EncodedBlock(X, y, weight, FoldAssignment(folds, None)))
     halves = add(
         *(
-            asked.evaluate(EncodedBlock(X[part], y[part], weight[part], HeldOut(folds[part], None)))
+            asked.evaluate(
+                EncodedBlock(X[part], y[part], weight[part], FoldAssignment(folds[part], None))
+            )
             for part in (slice(50), slice(50, None))
         )
     )
@@ -130,7 +137,7 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
 
 
 def test_score_weights_are_those_given_without_those_of_classes():
-    target = TargetEncoder(np.array([0, 1]), np.array([2.0, 3.0]))
+    target = EncodeTarget(np.array([0, 1]), np.array([2.0, 3.0]))
     y, weight, folds = np.array([0, 1]), np.array([1.0, 10.0]), [np.array([1, 0])]
     encoded = FoldEncoder(target, folds)(Block(0, None, y, weight))
     np.testing.assert_array_equal(encoded.weight, [2.0, 30.0])

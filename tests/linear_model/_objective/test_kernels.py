@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
 
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut
+from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
 from dask_dml._loss.losses import (
     GammaLoss,
     HuberLoss,
@@ -170,13 +170,15 @@ def test_rows_of_weight_0_add_nothing_whatever_their_values(loss):
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
-@pytest.mark.parametrize(("order", "gram_share"), [(1, 1.0), (2, 1.0), (2, 0.3)])
+@pytest.mark.parametrize(("order", "gram_fraction"), [(1, 1.0), (2, 1.0), (2, 0.3)])
 @pytest.mark.parametrize(
     "loss", [LogisticLoss(), MultinomialLoss(3), PoissonLoss(), LOSSES[-1]], ids=repr
 )
-def test_bits_do_not_depend_on_the_memory_layout(dtype, order, gram_share, loss):
+def test_bits_do_not_depend_on_the_memory_layout(dtype, order, gram_fraction, loss):
     X, y, weight, theta = make_block(1500, 28, dtype, loss=loss)
-    request = Request(loss, with_width(loss, theta), np.zeros(28), order, gram_share=gram_share)
+    request = Request(
+        loss, with_width(loss, theta), np.zeros(28), order, gram_fraction=gram_fraction
+    )
     expected = block_statistics(request, X, y, weight)
     strided = np.zeros((3000, 56), dtype)
     strided[::2, ::2] = X
@@ -220,7 +222,7 @@ from dask_dml.linear_model._objective import *
 from dask_dml.linear_model._objective.folds import *
 from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 from dask_dml._engine.query import Block
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut
+from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
 from dask_dml._data.targets import TargetKind
 
 state = np.arange(60_000, dtype=np.uint64) * np.uint64(2654435761) % np.uint64(1000003)
@@ -253,7 +255,7 @@ for loss in (LogisticLoss(), MultinomialLoss(3), losses[-1]):
     sums = block_statistics(Request(loss, theta, np.full(20, 0.1), 2), sparse, y, None)
     whole = np.float64(sums.loss).tobytes() + sums.gradient.tobytes() + sums.gram.tobytes()
     found[f"sparse {loss}"] = hashlib.sha256(whole).hexdigest()
-held_out = HeldOut(np.arange(3000) % 3, X[:3000] + 0.6)
+held_out = FoldAssignment(np.arange(3000) % 3, X[:3000] + 0.6)
 metrics = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredError(),
     Determination(0.1)]
 for metric, n_outputs in itertools.product(metrics, (1, 3)):
@@ -299,7 +301,7 @@ def test_scores_of_held_out_rows_are_those_of_numpy_for_every_memory_layout(metr
     X, y, weight, _ = make_block(900, 12, loss=loss)
     theta = np.random.default_rng(1).normal(size=(2, 5, n_outputs, 13))
     request = ValidationRequest(metric, theta, np.full(12, 0.2))
-    held_out = HeldOut(np.arange(900) % 2, weight)
+    held_out = FoldAssignment(np.arange(900) % 2, weight)
     found = request.evaluate(EncodedBlock(X, y, None, held_out))
     strided = np.zeros((1800, 24), np.float32)
     strided[::2, ::2] = X

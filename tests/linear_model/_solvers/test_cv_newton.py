@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.solving import Case
 
-from dask_dml._engine.data_summary import EncodedBlock, HeldOut, TargetEncoder
+from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
@@ -44,7 +44,7 @@ class Folds:
 
     def solve(self, tol):
         """Solve the members that are scored, and return the solver and the state of all."""
-        first, encoder = self.problems[0], FoldEncoder(TargetEncoder(), [self.folds])
+        first, encoder = self.problems[0], FoldEncoder(EncodeTarget(), [self.folds])
         theta = first.request(Ask(first.start(), 1)).theta
         joint = JointNewton(
             self.problems, N_FOLDS, encoder, theta, NegativeLogLoss(), tol, max_iter=100
@@ -55,7 +55,7 @@ class Folds:
             self.requests.append(request.requests)
             blocks = (
                 request.evaluate(
-                    EncodedBlock(self.X[s], self.y[s], None, HeldOut(self.folds[s], None))
+                    EncodedBlock(self.X[s], self.y[s], None, FoldAssignment(self.folds[s], None))
                 )
                 for s in (slice(half), slice(half, None))
             )
@@ -118,7 +118,7 @@ def test_steps_that_overshoot_are_shortened():
 def test_with_many_rows_the_hessian_of_a_share_is_enough():
     folds = Folds("logistic", [1e-3, 1.0], n=40_000)
     joint, state = folds.solve(1e-7)
-    assert 0.0 < min(asked.gram_share for (asked, *_) in folds.requests) < 0.5
+    assert 0.0 < min(asked.gram_fraction for (asked, *_) in folds.requests) < 0.5
     for number in (joint.models[0, 1], joint.models[1, 0], joint.models[1, 2]):
         # An estimate, which is close and no bound.
         assert folds.true_gap(state, number) <= 1.1 * state.left[number]

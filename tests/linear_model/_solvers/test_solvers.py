@@ -304,5 +304,5 @@ def test_a_chain_stops_with_a_first_solver_that_has_not_converged():
 def test_history_describes_what_was_asked():
     point = np.zeros(3)
     assert Ask(point, 2).description == "gradient and Hessian"
-    some = Ask(point, 2, gram_share=0.1)
+    some = Ask(point, 2, gram_fraction=0.1)
     assert some.description == "gradient, and Hessian of 10 % of the rows"
