@@ -107,7 +107,8 @@ def _fill_masked(values: Any) -> NDArray[Any]:
     if np.ma.is_masked(values):
         is_number = plain.dtype.kind in "biuf"
         dtype, missing = (np.float64, np.nan) if is_number else (object, None)
-        plain = values.astype(dtype).filled(missing)
+        plain = plain.astype(dtype)
+        plain[np.ma.getmaskarray(values)] = missing  # `filled(None)` would write a default string
     return plain
 
 

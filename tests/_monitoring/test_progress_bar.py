@@ -51,6 +51,11 @@ def test_a_bar_goes_towards_the_wanted_gap(shown, rows):
     assert re.search(r"converged, at most \de-\d\d above the optimum", text)
 
 
+def test_a_bar_copes_with_a_tolerance_of_one(shown, rows):
+    SGDClassifier(tol=1.0, random_state=0).fit(*rows)
+    assert "100%" in shown()
+
+
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 def test_epochs_are_counted_without_a_tolerance(shown, rows):
     SGDClassifier(max_iter=4, tol=None).fit(*rows)
