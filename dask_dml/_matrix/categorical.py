@@ -59,7 +59,7 @@ class CategoricalBlock:
         n_columns = self.shape[1]
         if isinstance(columns, slice) and columns.indices(n_columns) == (0, n_columns, 1):
             return block
-        if columns == slice(0, 0):
+        if isinstance(columns, slice) and columns == slice(0, 0):
             # Dask takes this empty slice as the ``meta`` that records the type of the chunks.
             return CategoricalBlock(block.numbers[:, :0], block.codes[:, :0], ())
         return block.to_csr()[:, columns]

@@ -93,6 +93,8 @@ def test_some_columns_stay_codes(columns):
     found = take_columns(block, np.array(columns, np.intp))
     assert isinstance(found, CategoricalBlock)
     np.testing.assert_array_equal(found.toarray(), block.toarray()[:, columns])
+    indexed = block[:, np.array(columns, np.intp)]
+    np.testing.assert_array_equal(indexed.toarray(), found.toarray())
 
 
 @pytest.mark.parametrize("loss", [LogisticLoss(), MultinomialLoss(3)], ids=repr)

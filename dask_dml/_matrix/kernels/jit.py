@@ -8,11 +8,11 @@ of the sources and the signature, so that the content of a cache file never chan
 
 from __future__ import annotations
 
-import ast
 import functools
 import hashlib
 import inspect
 import logging
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -38,6 +38,9 @@ jitable: Any = extending.register_jitable(error_model="numpy")
 
 # We warn about compilation after this many seconds. Loading cached code takes much less time.
 _QUIET_S = 2.0
+# Matches a top-level import statement. `ast.parse` would be more exact, but in Python 3.11 it can
+# raise a SystemError when several threads call it at once, as a worker's threads do here.
+_IMPORT = re.compile(r"^(?:from (\S+) )?import (\([^)]*\)|.*)", re.MULTILINE)
 
 
 def read_only(ndim: int, dtype: Any = np.float64) -> Any:
@@ -173,11 +176,9 @@ def _digest_sources(module: str) -> Any:
 def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
     """Return a module's source, and the modules of its package that it imports at the top level."""
     source, imported = Path(inspect.getfile(sys.modules[name])).read_bytes(), set[str]()
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.Import):
-            imported.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            imported.update([node.module], (f"{node.module}.{alias.name}" for alias in node.names))
+    for module, names in _IMPORT.findall(source.decode()):
+        prefix = f"{module}." if module else ""
+        imported.update([module], (prefix + each for each in re.findall(r"[\w.]+", names)))
     package = name.partition(".")[0]
     own = (each for each in imported if each.partition(".")[0] == package and each in sys.modules)
     return source, frozenset(own)
