@@ -37,6 +37,7 @@ from dask_dml.linear_model import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bad", "persisted"), [(np.nan, False), (-np.inf, True)])
 def test_values_that_are_not_finite_are_found(client, problem, bad, persisted):
     values = problem.X.copy()
@@ -50,6 +51,7 @@ def test_values_that_are_not_finite_are_found(client, problem, bad, persisted):
     client.cancel([X, y])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resident", [True, False], ids=["resident", "streamed"])
 def test_a_corrupt_chunk_is_named(client, problem, tmp_path, monkeypatch, resident):
     store = tmp_path / "rows.zarr"
@@ -77,6 +79,7 @@ def test_no_workers():
         LogisticRegression(runtime=runtime).fit([[0.0], [1.0]], [0, 1])
 
 
+@pytest.mark.slow
 def test_an_asynchronous_client_can_fit_in_a_thread(cluster, problem, local):
     async def fit():
         async with Client(cluster.scheduler_address, asynchronous=True) as client:
@@ -151,6 +154,7 @@ def test_workers_without_the_package(client, problem, until, monkeypatch):
         assert message.count("tcp://") == 2
 
 
+@pytest.mark.slow
 def test_a_worker_without_the_package_that_joins_is_left_alone(
     client, problem, until, descent, local, patient, same_bits, monkeypatch
 ):
@@ -251,6 +255,7 @@ def test_data_persisted_on_another_cluster(client, problem):
             LogisticRegression(runtime=dml.Runtime(client)).fit(X, y)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "target", "plan"),
     [

@@ -43,6 +43,7 @@ def two_kinds_of_blas(client):
     client.run(stop)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("two_kinds_of_blas")
 @pytest.mark.parametrize(("p", "n_reported"), [(300, 1), (20, 0)])
 def test_different_blas_on_workers_is_reported_once(client, p, n_reported):
@@ -55,6 +56,7 @@ def test_different_blas_on_workers_is_reported_once(client, p, n_reported):
         assert "OPENBLAS_CORETYPE" in event.action
 
 
+@pytest.mark.slow
 def test_equal_blas_on_workers_is_not_reported(client):
     fitted = LogisticRegression(solver="newton").fit(*wide(300))
     assert "blas-differs" not in set(fitted.faults_["kind"])

@@ -45,6 +45,7 @@ def test_trees_have_the_same_bits_on_a_cluster(client, rows, expected):
     assert same_bits(fit(rows), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_workers", "threads"), [(1, 2), (4, 1)])
 def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, threads):
     with (
@@ -59,6 +60,7 @@ def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, t
         assert same_bits(fit(rows), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(100)],
@@ -71,6 +73,7 @@ def test_trees_have_the_same_bits_while_workers_are_killed_and_stopped(client, r
     assert trial.is_same, trial
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_rows_that_do_not_fit_into_memory_are_refused(rows, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)

@@ -19,6 +19,7 @@ from dask_dml._engine.loop import FitStarted
 from dask_dml.linear_model import LogisticRegression, Ridge
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "persisted"])
 def test_a_fit_inside_a_task_runs_in_its_process(client, problem, local, same_bits, kind):
     X, y = problem.X, problem.two

@@ -54,6 +54,7 @@ def on_worker(client, worker, function):
     return client.run(function, workers=[worker])[worker]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_on_this_machine", [True, False])
 def test_short_rounds_go_by_call_with_the_same_bits(
     client, data, descent, expected, same_bits, called, monkeypatch, is_on_this_machine
@@ -67,6 +68,7 @@ def test_short_rounds_go_by_call_with_the_same_bits(
     assert (fitted.history_["bytes"] > 0).all()
 
 
+@pytest.mark.slow
 def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
     client, data, descent, expected, same_bits, called, on_round
 ):
@@ -86,6 +88,7 @@ def test_a_worker_that_dies_of_a_call_is_replaced_by_tasks(
     assert victim in set(fitted.faults_[fitted.faults_["kind"] == "worker-lost"]["worker"])
 
 
+@pytest.mark.slow
 @pytest.mark.stragglers
 def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     client, data, descent, expected, same_bits, called, on_round
@@ -114,6 +117,7 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     assert "work-duplicated" in set(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called, on_round):
     """The call only leaves the shard; the task's error says what is wrong."""
 
@@ -135,6 +139,7 @@ def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called,
     client.wait_for_workers(2)
 
 
+@pytest.mark.slow
 def test_without_the_fault_monitor_rounds_go_by_tasks(
     client, data, descent, expected, same_bits, called, monkeypatch
 ):
@@ -143,6 +148,7 @@ def test_without_the_fault_monitor_rounds_go_by_tasks(
     assert called == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
 def test_calls_leave_the_threads_of_a_worker_with_several_as_they_are(problem, descent, called):
     def describe_threads():

@@ -54,6 +54,7 @@ def test_a_fault_of_a_process_that_has_ended_prints_nothing(monkeypatch, capfd, 
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "kind"), list(draw_cases()))
 def test_workers_are_killed_stopped_and_slowed_down(
     client, problem, descent, tmp_path, monkeypatch, seed, kind
@@ -83,6 +84,7 @@ def data(problem):
     return problem.lazy(problem.X), problem.lazy(problem.two)
 
 
+@pytest.mark.slow
 def test_a_worker_grows_beyond_its_memory_limit(
     client, data, descent, local, same_bits, on_round, until
 ):
@@ -113,6 +115,7 @@ def namespace():
         yield found
 
 
+@pytest.mark.slow
 def test_a_machine_is_cut_off_from_the_network(
     namespace, data, descent, local, same_bits, on_round, tmp_path
 ):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
+import pytest
 from sklearn.dummy import DummyClassifier
 from sklearn.pipeline import make_pipeline
 
@@ -13,6 +14,7 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
 
+@pytest.mark.slow
 def test_a_comparison_is_the_same_as_in_one_process(client):
     rng = np.random.default_rng(0)
     table = pd.DataFrame({"amount": rng.normal(size=2_000), "shop": rng.choice([*"ab"], 2_000)})

@@ -75,6 +75,7 @@ def page():
         yield page
 
 
+@pytest.mark.slow
 def test_the_picture_changes_within_a_second_of_a_workers_death(client, page, held_fit):
     wait_until(lambda: "dml-dashboard" in client.run_on_scheduler(_names_of_plugins), "a page")
     page.goto(address_of(client, "dml"))
@@ -86,6 +87,7 @@ def test_the_picture_changes_within_a_second_of_a_workers_death(client, page, he
     assert "lost" in row.inner_text()
 
 
+@pytest.mark.slow
 def test_it_shows_the_stages_of_a_pipeline_from_the_first_one_on(client, page):
     def read(number):
         Event("go", client=get_client()).wait()
@@ -107,6 +109,7 @@ def test_it_shows_the_stages_of_a_pipeline_from_the_first_one_on(client, page):
     assert "100 rows, 1 columns" in page.locator("main").inner_text()
 
 
+@pytest.mark.slow
 def test_a_fit_that_fails_is_over(client, page, rows):
     X, y = rows
     with pytest.raises(DataError):
@@ -120,6 +123,7 @@ def _names_of_plugins(dask_scheduler):
     return list(dask_scheduler.plugins)
 
 
+@pytest.mark.slow
 def test_it_is_light_and_dark(client, page, rows):
     LogisticRegression(runtime=Runtime(client)).fit(*rows)
     wait_until(lambda: last_fit(client).get("ended_s"), "an end")
@@ -133,6 +137,7 @@ def test_it_is_light_and_dark(client, page, rows):
     assert light > 600 > 150 > dark
 
 
+@pytest.mark.slow
 def test_the_dashboard_and_jupyter_list_it(client, page, rows):
     LogisticRegression(runtime=Runtime(client)).fit(*rows)
     wait_until(lambda: "dml-dashboard" in client.run_on_scheduler(_names_of_plugins), "a page")
@@ -155,6 +160,7 @@ def test_fits_do_without_a_dashboard(rows):
     assert model.gap_ < 1e-8
 
 
+@pytest.mark.slow
 def test_a_page_that_is_open_outlives_the_client(client, page, rows):
     with Client(client.scheduler.address) as other:
         held = Held()
@@ -174,6 +180,7 @@ def _fit_until_closed(model, rows):
         model.fit(*rows)
 
 
+@pytest.mark.slow
 def test_a_client_of_another_version_is_not_shown(client, rows, monkeypatch, caplog):
     LogisticRegression(runtime=Runtime(client)).fit(*rows)
     wait_until(lambda: last_fit(client).get("ended_s"), "an end")

@@ -21,6 +21,7 @@ def make_rows(n_columns, n_rows=4_000):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_columns", "across"), [(20, 20), (2_010, 2_010), (2_010, 1_100)])
 def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, across):
     X = da.from_array(make_rows(n_columns, 600), chunks=(100, across))
@@ -30,6 +31,7 @@ def test_components_have_the_same_bits_on_a_cluster(client, local, n_columns, ac
         assert same_bits(there.transform(X).compute(), here.transform(X).compute())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(10)],

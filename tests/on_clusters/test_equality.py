@@ -42,6 +42,7 @@ def fit(model, runtime, X, y, weight=None):
     return type(model)(**model.get_params() | {"runtime": runtime}).fit(X, y, sample_weight=weight)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("small_blocks")
 def test_dask_arrays(client, problem, local, model_and_target, same_bits):
     model, y = model_and_target
@@ -56,6 +57,7 @@ def test_trimmed_means(problem, same_bits):
     same_bits(*(LogisticRegression(runtime=runtime).fit(*data) for runtime in runtimes))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("kind", ["numpy", "persisted"])
 def test_data_in_memory(client, problem, local, same_bits, kind):
@@ -92,6 +94,7 @@ def test_blocks_that_are_not_aligned(client, problem, local, same_bits):
     same_bits(fitted, LogisticRegression(runtime=local).fit(*aligned))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 def test_one_form_for_all_memory_orders_and_dtypes(client, problem, local, same_bits):
     X = problem.X.astype(np.float32)
@@ -125,6 +128,7 @@ def test_columns_in_several_chunks_are_joined(client, problem, local, same_bits)
     same_bits(LogisticRegression().fit(X, y), LogisticRegression(runtime=local).fit(*whole))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rows",
     [(1, 499, 2, 498), (8,) * 125, (1_000,)],
@@ -135,6 +139,7 @@ def test_blocks_of_any_sizes(client, problem, local, same_bits, rows):
     same_bits(LogisticRegression().fit(*data), LogisticRegression(runtime=local).fit(*data))
 
 
+@pytest.mark.slow
 def test_dataframes_of_unknown_lengths(client, problem, local, same_bits):
     frame = pd.DataFrame(problem.X, columns=list("abcdef")).assign(
         late=problem.two, weight=problem.weight
@@ -150,6 +155,7 @@ def test_dataframes_of_unknown_lengths(client, problem, local, same_bits):
     assert list(fitted.feature_names_in_) == columns
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 def test_a_store_is_read_by_the_workers(client, problem, local, same_bits, tmp_path):
     dataset = dml.write_dataset(
@@ -166,6 +172,7 @@ def test_a_store_is_read_by_the_workers(client, problem, local, same_bits, tmp_p
     assert list(fitted.classes_) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n_workers", "threads"), [(3, 1), (1, 2)])
 def test_any_number_of_workers_and_threads(problem, local, same_bits, n_workers, threads):
     data = problem.lazy(problem.X), problem.lazy(problem.three)
@@ -183,6 +190,7 @@ def test_any_number_of_workers_and_threads(problem, local, same_bits, n_workers,
     assert set(fitted.history_["workers"]) == {n_workers}
 
 
+@pytest.mark.slow
 def test_many_rows_which_start_from_a_sample(client, local, same_bits):
     X, y = higgs_like(160_000, chunk_rows=20_000)
     X, y = dask.persist(X, y)

@@ -47,6 +47,7 @@ def store(problem, tmp_path):
     return dml.write_dataset(tmp_path / "rows.zarr", problem.X, problem.two, chunks=(128, 6)).url
 
 
+@pytest.mark.slow
 def test_chaos_prints_a_row_for_each_schedule(client, store):
     # The faults of this seed are a stop, a slow worker and a kill, in this order.
     result = call(

@@ -49,6 +49,7 @@ def kinds(fitted):
     return list(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "persisted"])
 def test_a_worker_killed_between_rounds(
     data, persist_at, problem, undisturbed, descent, same_bits, kill, on_round, kind, small_blocks
@@ -76,6 +77,7 @@ def test_a_worker_killed_between_rounds(
     assert heard == list(zip(in_rounds["round"], in_rounds["kind"], strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("split")
 def test_a_worker_with_parts_of_chunks_is_killed(
     few, problem, descent, local, same_bits, kill, on_round
@@ -87,6 +89,7 @@ def test_a_worker_with_parts_of_chunks_is_killed(
     assert "worker-lost" in kinds(fitted)
 
 
+@pytest.mark.slow
 def test_a_dataset_is_read_again_after_a_death(
     client, problem, descent, local, same_bits, kill, on_round, tmp_path
 ):
@@ -97,6 +100,7 @@ def test_a_dataset_is_read_again_after_a_death(
     assert "worker-lost" in kinds(fitted)
 
 
+@pytest.mark.slow
 def test_both_workers_die_one_after_the_other(
     client, data, undisturbed, descent, same_bits, kill, on_round
 ):
@@ -114,6 +118,7 @@ def test_both_workers_die_one_after_the_other(
     assert kinds(fitted).count("worker-joined") == 2
 
 
+@pytest.mark.slow
 def test_all_workers_die_at_once_and_new_ones_take_over(
     client, data, undisturbed, descent, same_bits, on_round
 ):
@@ -128,6 +133,7 @@ def test_all_workers_die_at_once_and_new_ones_take_over(
     assert kinds(fitted).count("worker-lost") == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("when", ["summary", "round"])
 def test_a_worker_killed_in_the_middle_of_a_round(
     client, problem, undisturbed, descent, same_bits, on_round, when, monkeypatch
@@ -163,6 +169,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         assert lost["recomputed_blocks"].iloc[0] >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer_s", [60.0, 0.0])
 def test_a_worker_that_joins_is_given_its_share(
     client, cluster, problem, descent, local, same_bits, on_round, monkeypatch, answer_s
@@ -191,6 +198,7 @@ def test_a_worker_that_joins_is_given_its_share(
     assert fitted.history_["workers"].iloc[-1] == 3
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_retired_gives_its_blocks_away(
     client, data, undisturbed, descent, same_bits, on_round
 ):
@@ -212,6 +220,7 @@ def test_a_worker_that_is_retired_gives_its_blocks_away(
     assert "retired" in lost["evidence"].iloc[0]
 
 
+@pytest.mark.slow
 def test_scattered_data_that_is_lost_ends_the_fit(client, problem, descent, kill, on_round):
     """Nobody can make it again; the error says so."""
     futures = client.scatter([problem.X[:500], problem.X[500:]], direct=False, hash=False)

@@ -18,6 +18,7 @@ def rows():
     return centers[rng.integers(0, 10, 20_000)] + rng.normal(size=(20_000, 8))
 
 
+@pytest.mark.slow
 def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
     X = da.from_array(rows, chunks=(1_000, 8))
     there, here = KMeans(10).fit(X), KMeans(10, runtime=local).fit(X)
@@ -26,6 +27,7 @@ def test_clusters_have_the_same_bits_on_a_cluster(client, rows, local):
     assert same_bits(there.labels_.compute(), here.labels_.compute())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [pytest.param(seed, marks=() if seed < 1 else pytest.mark.exhaustive) for seed in range(50)],

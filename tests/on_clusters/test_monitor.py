@@ -123,6 +123,7 @@ def holding_the_gil(seconds):
 # -- suspicion and eviction -----------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_stopped_worker_is_suspected_evicted_and_started_again(chief, watch, heard, until):
     victim, other = workers_of(chief)
     pid = pid_of(chief, victim)

@@ -100,6 +100,7 @@ MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(
     "name",
@@ -134,6 +135,7 @@ def seen_of(values, frames):
     return sum(value.tobytes() in data for value in values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("block-newton", marks=pytest.mark.slow), "lbfgs"])
 def test_no_row_leaves_its_owner(client, stores, observers, received, solver):
     dataset = owned(stores, "two")
@@ -162,6 +164,7 @@ def test_no_row_leaves_its_owner(client, stores, observers, received, solver):
     assert seen_of(values[:5].ravel(), received) == values[:5].size
 
 
+@pytest.mark.slow
 def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, stores):
     dataset = owned(stores, "two")
     model = LogisticRegression(solver="lbfgs").fit(dataset)
@@ -171,6 +174,7 @@ def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, store
     assert np.all(sent >= 0.9 * needed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("solver", "lost"),
     [pytest.param("block-newton", "bank-0", marks=pytest.mark.slow), ("lbfgs", "a")],
@@ -220,6 +224,7 @@ def test_a_fit_waits_for_a_lost_owner_and_continues_when_called_again(
     np.testing.assert_array_equal(fitted.coef_, whole.coef_)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [
@@ -241,6 +246,7 @@ def test_models_that_need_whole_rows_are_refused_before_data_is_read(
         model.fit(dataset)
 
 
+@pytest.mark.slow
 def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
     dataset = owned(stores, "two")
     monkeypatch.setattr(
@@ -251,6 +257,7 @@ def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
         LogisticRegression().fit(dataset)
 
 
+@pytest.mark.slow
 def test_any_worker_may_read_the_columns_of_owners_without_a_name(client, stores, local):
     dataset = dml.open_dataset(stores["two"], join="id")
     fitted = LogisticRegression(tol=1e-12).fit(dataset)

@@ -110,6 +110,7 @@ def named(model):
     return pd.DataFrame(X, columns=model.feature_names_in_)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_owners_workers_alone_predict_and_score(client, models, target):
     model, dataset = models[target], owned(target)
@@ -147,6 +148,7 @@ def fetched(client):
     return client.run(log)
 
 
+@pytest.mark.slow
 def test_no_row_leaves_its_owner(client, models, observers, received):
     model, dataset = models["two"], owned("two")
     look, count, look_away = observers
@@ -202,6 +204,7 @@ class Done(SchedulerPlugin):
             self.at.append((key, info["worker"]))
 
 
+@pytest.mark.slow
 def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, models):
     model, dataset = models["three"], owned("three")
     done = Done()
@@ -230,6 +233,7 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
     assert others == {"shop"}
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
     client, owned_cluster, models, until
 ):
@@ -246,6 +250,7 @@ def test_a_worker_that_is_started_again_does_what_its_owner_has_left(
     np.testing.assert_array_equal(predicted.compute(), model.predict(named(model)))
 
 
+@pytest.mark.slow
 def test_an_owner_without_workers_is_named_before_anything_runs(client, models, monkeypatch):
     model, dataset = models["two"], owned("two")
     monkeypatch.setattr(
@@ -258,6 +263,7 @@ def test_an_owner_without_workers_is_named_before_anything_runs(client, models, 
             predict(dataset)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_predicted_from_is_named_by_row_and_columns(client, models, homes):
     values = X[:, 3:5].copy()
     values[1_007, 1] = np.nan
@@ -280,6 +286,7 @@ def test_without_a_client_all_is_lazy(models, homes):
     np.testing.assert_array_equal(found.compute(), models["two"].predict(named(models["two"])))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_a_runtime_of_this_process_predicts_here(models):
     dataset, model = owned("two"), models["two"].set_params(runtime=dml.Runtime(client="local"))

@@ -66,6 +66,7 @@ def whole(target):
     return [da.from_array(a, chunks=(500, *a.shape[1:])) for a in (X, TARGETS[target])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "target", "fits_in_memory"),
     [
@@ -112,6 +113,7 @@ def test_no_row_leaves_its_owner(
         assert not any(value.tobytes() in here for value in values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [KMeans(4), PCA(2), GaussianNB(), make_pipeline(PCA(), KMeans(2))],
@@ -131,12 +133,14 @@ def test_other_models_fit_and_score_on_aggregates(client, stores, received, mode
     assert TARGETS["two"][:50].tobytes() not in here
 
 
+@pytest.mark.slow
 def test_the_cluster_refuses_a_query_that_is_no_aggregate(client, stores):
     dataset = dml.open_dataset(stores["two"], join="rows", owners=[*ROWS])
     with pytest.raises(IncompatibleError, match="not declared an aggregate"):
         LogisticRegressionCV(Cs=2, scoring="roc_auc").fit(dataset)
 
 
+@pytest.mark.slow
 def test_a_lost_worker_of_an_owner_changes_no_bit(
     client, owned_cluster, stores, local, same_bits, on_round
 ):

@@ -82,6 +82,7 @@ def address_of(client, name):
 HOME = ["~/data.zarr", "~/data.zarr"]  # which each worker finds at a place of its own
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blind")
 @pytest.mark.parametrize("key", [None, "secret"])
 def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, monkeypatch, key):
@@ -94,6 +95,7 @@ def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, monkeypa
     np.testing.assert_array_equal(joined.y.compute(scheduler="synchronous"), Y)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "secret"])
 def test_ids_leave_their_owners_as_hashes_if_there_is_a_key(client, received, key):
     dml.open_dataset(HOME, join="id", owners=["bank", "shop"], key=key)
@@ -111,6 +113,7 @@ def test_an_id_that_is_there_twice_is_not_shown_either(client, homes, received):
     assert not any(IDS[7].encode() in frame for frame in received)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blind")
 def test_targets_are_compared_where_they_are(client):
     stores = ["~/data.zarr", "~/shop.zarr"]
@@ -121,6 +124,7 @@ def test_targets_are_compared_where_they_are(client):
     assert joined.alignment["reordered"].tolist() == [True, False]
 
 
+@pytest.mark.slow
 def test_a_store_that_a_worker_cannot_read_is_named_with_worker_and_owner(client):
     worker = address_of(client, "w1")
     with pytest.raises(StoreError, match=rf"worker {worker} of party 'town' cannot read ~/bank"):

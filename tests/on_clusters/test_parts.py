@@ -43,6 +43,7 @@ def fit(model, runtime, *data):
     return type(model)(**model.get_params() | {"runtime": runtime}).fit(*data)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(("grid", "name"), list(zip(cycle(GRIDS), MODELS, strict=False)))
 def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_bits, grid, name):
@@ -53,6 +54,7 @@ def test_the_cluster_has_the_bits_of_this_process(client, problem, local, same_b
 
 
 # Nothing is certified to 1e-20: a fit goes on for as long as steps gain anything.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize(
     "name", ["ridge", "lasso", "logistic", "logistic, l1", "multinomial", "poisson"]
@@ -70,6 +72,7 @@ def test_this_process_finds_the_optimum_of_whole_rows(local, name, dtype):
         np.testing.assert_allclose(fitted.intercept_, whole.intercept_, rtol=0.0, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_persisted_parts_stay_where_they_are(client, problem, local, same_bits):
     workers = workers_of(client)
     X = in_parts(problem.X, (1_000, 3))
@@ -86,6 +89,7 @@ def test_persisted_parts_stay_where_they_are(client, problem, local, same_bits):
     assert set(fitted.history_["workers"]) == {2}
 
 
+@pytest.mark.slow
 def test_a_round_sends_scores_and_residuals_and_slices_and_little_else(client, local):
     rng = np.random.default_rng(0)
     n, p = 20_000, 12
@@ -100,6 +104,7 @@ def test_a_round_sends_scores_and_residuals_and_slices_and_little_else(client, l
     assert np.all(sent[1:] >= needed)
 
 
+@pytest.mark.slow
 def test_rows_that_are_together_send_no_scores(client):
     rng = np.random.default_rng(0)
     X, y = rng.normal(size=(4_000, 6)), rng.integers(0, 2, 4_000)
@@ -116,6 +121,7 @@ def test_auto_brings_narrow_columns_together_and_says_why(client, problem, local
     assert fitted.history_.attrs["solver"] == "newton"
 
 
+@pytest.mark.slow
 def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.locality._ROUNDS", 0)
     X, y = in_parts(problem.X, (500, 3)).persist(), problem.lazy(problem.number, 500).persist()
@@ -141,6 +147,7 @@ def test_more_than_fits_is_read_again_and_has_the_same_bits(
         same_bits(fit(model, None, dataset), here)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [pytest.param("lbfgs", marks=pytest.mark.slow), "block-newton"])
 def test_a_lost_worker_changes_no_bit(client, problem, local, same_bits, on_round, solver):
     X, y = in_parts(problem.X, (250, 2)), problem.lazy(problem.two, 250)

@@ -48,6 +48,7 @@ def test_peers_and_groups_reach_the_optimum(client, check):
     check(topology="hybrid", groups=[[first], [second]])
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_killed_is_replaced(client, check):
     def kill_at_20th_block():
         numbers, evaluate = count(), fit.BlockEvaluation
@@ -77,6 +78,7 @@ def test_a_rule_that_stops_short_of_the_optimum_says_how_far(client, sorted_rows
     assert 1e-6 < found / least - 1.0 <= fitted.gap_
 
 
+@pytest.mark.slow
 def test_weights_and_groups_that_do_not_fit_the_workers_are_refused(client, sorted_rows):
     runtime = dml.Runtime(topology="peer-to-peer", mixing=np.full((3, 3), 1 / 3))
     with pytest.raises(

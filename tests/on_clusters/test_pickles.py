@@ -42,6 +42,7 @@ class Inspector(pickle.Pickler):
         return NotImplemented
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_a_pickle_has_neither_rows_nor_client(client, name, tmp_path):
     model = MODELS[name](dml.Runtime(client=client))

@@ -172,6 +172,7 @@ def test_tasks_have_the_names_that_the_dashboard_shows(client, problem):
     assert {"dml-summary", "dml-gradient", "dml-hessian"} <= names
 
 
+@pytest.mark.slow
 def test_large_theta_goes_to_the_workers_once(client, local, same_bits, monkeypatch):
     """20,000 columns: 320 kB a request, which would be sent with every task."""
     rng = np.random.default_rng(0)
@@ -200,6 +201,7 @@ def test_large_theta_goes_to_the_workers_once(client, local, same_bits, monkeypa
     assert all(len(found) == 1 for found in requests)
 
 
+@pytest.mark.slow
 def test_data_of_the_user_outlives_an_exception(client, persisted, scheduler_tasks, on_round):
     before, tasks = who_has(client, persisted[0]), scheduler_tasks()
 
@@ -214,6 +216,7 @@ def test_data_of_the_user_outlives_an_exception(client, persisted, scheduler_tas
     assert raised.type is ZeroDivisionError
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("kind", ["numpy", "skewed"])
 def test_nothing_is_left_after_bad_data(client, problem, scheduler_tasks, kind, request):
@@ -229,6 +232,7 @@ def test_nothing_is_left_after_bad_data(client, problem, scheduler_tasks, kind, 
     assert "class" in str(raised.value)
 
 
+@pytest.mark.slow
 def test_large_rows_of_this_process_are_sent_without_a_warning(client, local, same_bits):
     """40 MB, of which Dask would warn in one piece; a warning fails the test."""
     X = np.random.default_rng(0).normal(size=(500_000, 10))
@@ -252,6 +256,7 @@ def test_few_chunks_are_shared_evenly_and_only_rows_that_move_are_copied(client,
     executor.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("split")
 def test_few_chunks_have_the_same_bits_wherever_they_are(client, few, problem, local, same_bits):
     data = [problem.lazy(each, 350) for each in (problem.X, problem.three, problem.weight)]

@@ -65,6 +65,7 @@ def profile(X, folder):
     return dml.profile(dml.open_dataset(folder / "rows.zarr")).columns["mean"].to_numpy()
 
 
+@pytest.mark.slow
 def test_an_adaptive_cluster_is_asked_for_its_first_worker_by_every_job(until, tmp_path, caplog):
     X = np.sin(np.arange(600.0)).reshape(200, 3)
     dml.write_dataset(tmp_path / "rows.zarr", X, X[:, 0])
@@ -134,6 +135,7 @@ def test_a_worker_that_failed_to_start_is_started_again(until):
         until(lambda: len(cluster.scheduler.workers) == 1, "there is another one")
 
 
+@pytest.mark.slow
 def test_workers_outlive_the_keys_that_end_a_fit(client, descent, problem, on_round):
     """Ctrl-C reaches the workers of a notebook or script, too."""
     pids = client.run(os.getpid)

@@ -7,6 +7,7 @@ import pytest
 from fuzzing.programs import Program
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore")  # both sides warn, of convergence for example
 @pytest.mark.parametrize(
     "choices",

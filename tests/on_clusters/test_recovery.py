@@ -52,6 +52,7 @@ def stop(client, on_round):
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -81,6 +82,7 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     assert seen & set(fitted.faults_["kind"]), fitted.faults_
 
 
+@pytest.mark.slow
 def test_partitions_of_a_persisted_frame_are_made_again(client, problem, descent, same_bits, stop):
     table = pd.DataFrame(problem.X, columns=[*"abcdef"]).assign(y=problem.three)
     frame = dd.from_pandas(table, npartitions=8).persist()
@@ -90,6 +92,7 @@ def test_partitions_of_a_persisted_frame_are_made_again(client, problem, descent
     client.cancel(futures_of(frame))  # Dask's frames refer to themselves
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_stopped_is_named_with_the_evidence(
     client, store, descent, local, same_bits, stop
 ):
@@ -127,6 +130,7 @@ def test_a_worker_that_holds_the_global_lock_is_not_evicted(
     assert "work-duplicated" in set(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 @pytest.mark.stragglers
 def test_a_straggler_is_duplicated_and_not_waited_for(
     client, problem, descent, local, same_bits, monkeypatch
@@ -170,6 +174,7 @@ def holder_of(client, X):
     return next(worker for worker, keys in client.has_what().items() if keys)
 
 
+@pytest.mark.slow
 def test_scattered_data_that_is_held_twice_survives(
     client, problem, descent, local, same_bits, on_round
 ):
@@ -195,6 +200,7 @@ def test_scattered_data_that_is_held_twice_survives(
     assert min(held) >= 2
 
 
+@pytest.mark.slow
 def test_the_error_of_lost_data_says_what_would_have_saved_it(client, problem, descent, on_round):
     X, y = scattered(client, problem)
 
@@ -204,6 +210,7 @@ def test_the_error_of_lost_data_says_what_would_have_saved_it(client, problem, d
     client.cancel(futures_of(X))  # the traceback keeps them
 
 
+@pytest.mark.slow
 def test_a_fit_without_workers_waits_and_then_says_so(problem, descent, until):
     with (
         LocalCluster(**IN_PROCESS) as cluster,
@@ -225,6 +232,7 @@ def test_a_fit_without_workers_waits_and_then_says_so(problem, descent, until):
         until(lambda: "workers-awaited" in heard, "the waiting was reported")
 
 
+@pytest.mark.slow
 def test_a_fit_without_workers_goes_on_when_one_comes(problem, descent, local, same_bits, until):
     data = problem.lazy(problem.X), problem.lazy(problem.two)
     with (
@@ -255,6 +263,7 @@ def test_a_fit_without_workers_goes_on_when_one_comes(problem, descent, local, s
         assert "workers-awaited" in set(fitted.faults_["kind"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 def test_large_sums_that_workers_add_up_have_the_same_bits(
     client, problem, descent, local, same_bits, small_blocks, monkeypatch, on_round, killed

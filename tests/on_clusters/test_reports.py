@@ -16,6 +16,7 @@ from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
 
+@pytest.mark.slow
 def test_workers_score_the_rows(client, tmp_path):
     rng = np.random.default_rng(0)
     table = pd.DataFrame({"km": rng.normal(size=2_000), "country": rng.choice(["NL", "DE"], 2_000)})

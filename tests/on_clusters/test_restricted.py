@@ -34,6 +34,7 @@ def mixed():
         yield cluster, client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("annotations", "is_lazy"),
     [({"resources": {"train": 1}}, True), ({"workers": ["gym-0", "gym-1"]}, False)],
@@ -92,6 +93,7 @@ def workers(client):
     return fetch_workers(client)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 def test_a_scheduler_without_this_package_is_enough(problem, tmp_path, local, descent):
     file = tmp_path / "scheduler.json"

@@ -132,6 +132,7 @@ def test_the_client_is_killed_and_its_scheduler_with_it(
     assert model.n_passes_ == undisturbed.n_passes_ + 2
 
 
+@pytest.mark.slow
 def test_the_client_is_killed_while_it_writes(data, place, descent, local, undisturbed, same_bits):
     command = [sys.executable, "-c", DIE_WRITING, str(data), str(place)]
     done = subprocess.run(command, check=False, timeout=DEADLINE_S)

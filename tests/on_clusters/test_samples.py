@@ -10,6 +10,7 @@ from dask_dml import metrics
 from dask_dml.datasets import make_blobs, make_classification, make_counts, make_regression
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [make_blobs, make_classification, make_counts, make_regression])
 def test_workers_make_the_same_rows(client, make):
     arrays = make(n_samples=5_000, chunks=1_300, random_state=0)
@@ -18,6 +19,7 @@ def test_workers_make_the_same_rows(client, make):
         np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.slow
 def test_workers_measure_clusters(client):
     X, y = make_blobs(3_000, chunks=1_000, random_state=0)
     distances = metrics.pairwise_distances(X, X[:5])

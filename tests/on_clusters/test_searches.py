@@ -37,6 +37,7 @@ def test_a_search_has_the_same_bits_while_workers_are_killed(client):
     assert trial.is_same, trial
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("estimator", [LogisticRegression(), GaussianNB()])
 def test_an_interrupted_search_leaves_nothing_on_the_cluster(client, estimator):
     """The fixture `client` looks for tasks that are left."""
@@ -50,6 +51,7 @@ def test_an_interrupted_search_leaves_nothing_on_the_cluster(client, estimator):
     assert GridSearchCV(estimator, {}, cv=3).fit(X, X[:, 0] > 0).best_score_ > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_frame", [False, True])
 def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     client, tmp_path, monkeypatch, as_frame
@@ -80,6 +82,7 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     wait_until(lambda: not any(client.run(list_files).values()), "the files are removed")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_several_jobs_share_the_rows_that_workers_keep():
     X = da.random.default_rng(0).normal(size=(2_000, 5), chunks=(500, 5))
@@ -88,6 +91,7 @@ def test_several_jobs_share_the_rows_that_workers_keep():
     assert cross_val_predict(GaussianNB(), X, X[:, 0] > 0, cv=2, n_jobs=2).shape == (2_000,)
 
 
+@pytest.mark.slow
 def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
     X = dd.from_pandas(table, npartitions=8).shuffle("b")

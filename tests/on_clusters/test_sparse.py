@@ -20,6 +20,7 @@ def sparse(problem):
     return scipy.sparse.csr_array(np.where(np.abs(problem.X) < 1.0, 0.0, problem.X))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["two", "three"])
 def test_rows_of_this_process(client, problem, local, same_bits, sparse, target):
     y = getattr(problem, target)
@@ -27,6 +28,7 @@ def test_rows_of_this_process(client, problem, local, same_bits, sparse, target)
     same_bits(fitted, LogisticRegression(runtime=local).fit(sparse, y, problem.weight))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True], ids=["lazy", "persisted"])
 def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse, persisted):
     data = da.from_array(sparse, chunks=(128, -1), asarray=False), problem.lazy(problem.two)
@@ -38,6 +40,7 @@ def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse,
     np.testing.assert_array_equal(predicted.compute(), fitted.predict(sparse))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
 def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatch, resident):
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", resident)
@@ -48,6 +51,7 @@ def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatc
     np.testing.assert_array_equal(fitted.predict(dataset).compute(), fitted.predict(sparse))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
 def test_a_store_of_categories(client, problem, local, same_bits, tmp_path, monkeypatch, resident):
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", resident)

@@ -25,6 +25,7 @@ def streamed(monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("streamed", "small_blocks")
 @pytest.mark.parametrize("kind", ["lazy", "store"])
 def test_the_same_bits_as_from_memory(client, problem, local, same_bits, tmp_path, kind):
@@ -79,6 +80,7 @@ def half_stays(client, problem, monkeypatch):
     monkeypatch.setattr(ClusterExecutor, "memory_for_blocks", lambda *_: memory_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "small_blocks")
 def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
     client, problem, local, same_bits, reads
@@ -90,6 +92,7 @@ def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
     same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(problem.X, problem.two))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "split")
 def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local, same_bits, reads):
     X, y = problem.lazy(problem.X), problem.lazy(problem.two)

@@ -66,6 +66,7 @@ def make_columns():
     return make_column_transformer((OneHotEncoder(), ["c"]), (numbers, ["x"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_features", [TableVectorizer, make_columns])
 def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(client, tmp_path, make_features):
     read = make_reader(str(tmp_path))
@@ -80,6 +81,7 @@ def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(client, tmp_pa
     np.testing.assert_allclose(model.predict_proba(frame), alone.predict_proba(whole), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_text_beside_columns_of_merged_parquet_files(client, tmp_path):
     rng = np.random.default_rng(0)
     words = rng.choice([f"word{i}" for i in range(50)], (300, 2))

@@ -32,6 +32,7 @@ def test_words_have_the_same_bits_while_workers_are_killed(client):
     assert trial.is_same, trial
 
 
+@pytest.mark.slow
 def test_each_worker_loads_a_model_once(client):
     try:
         embedder = TextEmbedder().fit(["good tea"])

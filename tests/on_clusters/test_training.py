@@ -43,6 +43,7 @@ def check_optimum(fitted, local, data):
     assert fitted.gap_ <= fitted.tol
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tcp", "mq"])
 def test_an_asynchronous_fit_reaches_the_optimum(client, data, local, transport):
     runtime = dml.Runtime(consistency="async", transport=transport)
@@ -50,6 +51,7 @@ def test_an_asynchronous_fit_reaches_the_optimum(client, data, local, transport)
     check_optimum(fitted, local, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tcp", "udp"])
 def test_stochastic_steps_need_not_wait(client, problem, local, transport):
     X = (problem.X - problem.X.mean(axis=0)) / problem.X.std(axis=0)
@@ -61,6 +63,7 @@ def test_stochastic_steps_need_not_wait(client, problem, local, transport):
     assert len(model.history_) == model.n_iter_ == 50
 
 
+@pytest.mark.slow
 def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client, monkeypatch):
     n_rows, n_columns = 2_000, 70_000
     rng, hosts, handle = np.random.default_rng(0), [], Rendezvous.handle
@@ -85,6 +88,7 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
     assert any(each[0][:1] != each[1][:1] for each in hosts if len(each) == 2)
 
 
+@pytest.mark.slow
 def test_a_journal_gives_the_same_bits_without_the_cluster(client, data, local, tmp_path):
     path = tmp_path / "fit.journal"
     runtime = dml.Runtime(consistency="async", journal=path)
@@ -95,6 +99,7 @@ def test_a_journal_gives_the_same_bits_without_the_cluster(client, data, local, 
     np.testing.assert_array_equal(again.fit(*data).coef_, first.coef_)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 200))]
 )
@@ -108,6 +113,7 @@ def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
             check_optimum(LogisticRegression(tol=1e-8, runtime=runtime).fit(*data), local, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", [PLANS[1], pytest.param(PLANS[2], marks=pytest.mark.exhaustive)])
 def test_workers_that_reach_only_the_scheduler_end_the_fit_and_say_what_helps(client, data, plan):
     def close_ports(dask_worker):
@@ -135,6 +141,7 @@ def test_workers_that_reach_only_the_scheduler_end_the_fit_and_say_what_helps(cl
         client.run(open_ports)
 
 
+@pytest.mark.slow
 def test_workers_that_are_threads_of_one_process_can_train(data, local, no_collector):
     options = {"processes": False, "threads_per_worker": 1, "dashboard_address": ":0"}
     with LocalCluster(n_workers=2, **options) as cluster, Client(cluster) as threads:

@@ -33,6 +33,7 @@ def expected(rows):
     return learn(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize("share", [0.5, 0.0])
 def test_models_have_the_same_bits_in_and_beyond_the_workers_memory(
@@ -49,6 +50,7 @@ def test_models_have_the_same_bits_while_workers_are_killed(client, rows, seed):
     assert trial.is_same, trial
 
 
+@pytest.mark.slow
 def test_a_worker_that_dies_while_it_learns_changes_nothing(client, rows, tmp_path):
     class Deadly(SGDClassifier):
         """Kills its worker once, after half of the rows."""
