@@ -95,7 +95,7 @@ class ServerState(ABC):
 
         Other attributes are identical in all processes, so they need not be copied.
         """
-        kinds = np.ndarray | np.generic | int | float | str | dict
+        kinds = (np.ndarray, np.generic, int, float, str, dict)
         parts = [{k: v for k, v in vars(p).items() if isinstance(v, kinds)} for p in self._parts()]
         data, arrays = serialization.encode(parts)
         return Message("state", {"data": data}, arrays)

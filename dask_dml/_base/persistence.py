@@ -144,8 +144,8 @@ def _write(
 def _encode_model(model: Any) -> Encoded:
     """Encode a fitted estimator or pipeline. The arrays of a step go into a numbered folder."""
     if not isinstance(model, Pipeline):
-        return encode(_describe(model), _get_state, _INLINE_BELOW)
-    steps, arrays = [], {}
+        return encode(_describe(model), get_object_state, _INLINE_BELOW)
+    steps, arrays = [], dict[str, Any]()
     for number, (name, step) in enumerate(model.steps):
         encoded = Encoded({}, {}) if step in (None, "passthrough") else _encode_model(step)
         arrays |= {f"{number}/{key}": values for key, values in encoded.arrays.items()}
@@ -166,7 +166,7 @@ def _describe(model: Any) -> dict[str, Any]:
     )
 
 
-def _get_state(value: Any) -> dict[str, Any] | None:
+def get_object_state(value: Any) -> dict[str, Any] | None:
     """Return the state of an object inside a model, or None if `load_model` could not create it."""
     if isinstance(value, BaseEstimator):
         return _get_estimator_state(value)
@@ -466,7 +466,7 @@ class Storable(BaseEstimator):
             If `owner` holds no features of this model, or the model is itself a slice.
         """
         model = _describe(self) if owner is None else _slice_of(_describe(self), owner)
-        _write(encode(model, _get_state, _INLINE_BELOW), store, overwrite, storage_options)
+        _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:
         """Return what is saved, under the keys that `docs/other-languages.md` documents."""

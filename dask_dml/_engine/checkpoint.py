@@ -260,7 +260,10 @@ class CheckpointManager:
             f"{name} is {there.get(name)!r} there and {here[name]!r} here" for name in differing[:5]
         )
         if all(name.startswith("sum") for name in differing):
-            difference += " (sums of the same data may differ in the last bits between CPU types)"
+            difference += (
+                " (the last bits of a sum also change if the rows are in another order, or on "
+                "another type of CPU)"
+            )
         raise self._mismatch_error(difference)
 
     def _mismatch_error(self, difference: str) -> IncompatibleError:
@@ -422,17 +425,19 @@ def describe_fit(
     arguments: Mapping[str, Any],
     row_chunks: Sequence[int],
     feature_names: Sequence[str],
+    get_state: Callable[[Any], Mapping[str, Any] | None],
 ) -> dict[str, Any]:
     """Describe everything that determines a fit and is known before any data is read.
 
     ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
+    ``get_state`` describes the objects among them, as in `encode`.
     The values are JSON-serializable, and the keys are worded for use in error messages.
     """
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
     # Encoded arguments are comparable even if they contain NaN or arrays.
-    arguments = encode(arguments, inline_below=math.inf).data
+    arguments = encode(arguments, get_state, inline_below=math.inf).data
     return {
         "estimator": estimator,
         **{f"argument {name!r}": value for name, value in arguments.items()},

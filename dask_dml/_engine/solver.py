@@ -7,8 +7,9 @@ result. A state is plain data, so it can be checkpointed between rounds and rest
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -75,8 +76,8 @@ class State:
     """The state of a solver after a round.
 
     To support checkpoints, the fields of a subclass must be numbers, strings, arrays, None, or
-    lists, tuples, dicts and dataclasses of these. A checkpoint can only restore dataclasses of the
-    types that occur in the solver's initial state.
+    lists, tuples, dicts and dataclasses of these. A checkpoint can only restore dataclasses that
+    occur in the solver's initial state or are defined in the same module as the state's class.
 
     Examples
     --------
@@ -173,7 +174,14 @@ class Solver(Generic[S]):
 
     def restore(self, stored: Encoded) -> S:
         """Rebuild a state exactly from its encoded form."""
-        state: S = decode(stored, _record_types(self.start()).__getitem__)
+        initial = self.start()
+        module = type(initial).__module__
+        neighbours = {
+            name: value
+            for name, value in getattr(sys.modules.get(module), "__dict__", {}).items()
+            if is_dataclass(value) and isinstance(value, type) and value.__module__ == module
+        }
+        state: S = decode(stored, (neighbours | _record_types(initial)).__getitem__)
         return state
 
 

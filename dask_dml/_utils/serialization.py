@@ -152,6 +152,8 @@ def _tag_builtin(value: Any) -> tuple[str, Any] | None:
         return "set" if isinstance(value, set) else "frozenset", sorted(value, key=repr)
     if isinstance(value, slice):
         return "slice", [value.start, value.stop, value.step]
+    if isinstance(value, complex):
+        return "complex", [float(value.real), float(value.imag)]
     if isinstance(value, bytes):
         return "bytes", value.hex()
     if isinstance(value, np.dtype):
@@ -176,6 +178,7 @@ def _unflatten(dtype: str, shape: list[int], values: list[Any]) -> NDArray[Any]:
 _READERS: dict[str, Callable[[Any], Any]] = {
     **_SCALARS,
     "bytes": bytes.fromhex,
+    "complex": lambda parts: complex(*parts),
     "dtype": np.dtype,
     "float": float,
     "frozenset": frozenset,

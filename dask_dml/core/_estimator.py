@@ -23,7 +23,7 @@ from dask.base import is_dask_collection
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.persistence import Storable
+from dask_dml._base.persistence import Storable, get_object_state
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.block_source import Source
@@ -346,7 +346,9 @@ class Estimator(Storable):
                 f"{name}(checkpoint=...) supports only one target, but y has shape {shape}: "
                 "leave the checkpoint out, or fit each column by itself"
             )
-        fit = describe_fit(name, self._plain_params(), source.row_chunks, source.feature_names)
+        fit = describe_fit(
+            name, self._plain_params(), source.row_chunks, source.feature_names, get_object_state
+        )
         location = location if isinstance(location, Checkpoint) else Checkpoint(location)
         return CheckpointManager(location, fit, run_id, history)
 

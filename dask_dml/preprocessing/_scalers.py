@@ -27,9 +27,7 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
     [[-1.0], [1.0]]
     """
 
-    def fit(  # type: ignore[override]
-        self, X: Any, y: Any = None, sample_weight: Any = None, **params: Any
-    ) -> Self:
+    def fit(self, X: Any, y: Any = None, sample_weight: Any = None, **params: Any) -> Self:
         """Compute the mean and variance. ``sample_weight`` is only supported for in-memory data."""
         if not isinstance(sample_weight, Real | None):  # a scalar applies to all samples
             sample_weight = compute_known_columns(sample_weight=sample_weight)["sample_weight"]

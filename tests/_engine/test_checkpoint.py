@@ -21,6 +21,7 @@ from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml._engine.loop import FitStarted, RoundEnded
+from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import (
     FitError,
     IncompatibleError,
@@ -311,14 +312,25 @@ def test_other_data_is_refused_by_name(begun, data, said):
 
 
 @pytest.mark.parametrize("moved", ["rows", "target"])
-def test_data_in_another_order_is_refused_though_all_sums_are_the_same(moved, tmp_path):
+def test_data_in_another_order_is_refused(moved, tmp_path):
     rows = RNG.integers(0, 5, size=(400, 3)).astype(float)
     order = RNG.permutation(400)
     model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
     model.fit(rows, TWO)
     data = (rows[order], TWO) if moved == "rows" else (rows, TWO[order])
-    with pytest.raises(IncompatibleError, match="the objective at its last point is"):
+    # Moving whole rows changes the rounding of their variances, which is noticed first.
+    message = "in another order" if moved == "rows" else "the objective at its last point is"
+    with pytest.raises(IncompatibleError, match=message):
         model.fit(*data)
+
+
+def test_an_argument_may_be_an_index(tmp_path):
+    table = pd.DataFrame({"a": X[:, 0], "b": THREE})
+    model = HistGradientBoostingClassifier(
+        max_iter=1, categorical_features=table.columns[1:], checkpoint=tmp_path
+    )
+    model.fit(table, TWO).fit(table, TWO)
+    assert "checkpoint-resumed" in set(model.faults_["kind"])
 
 
 def test_other_blocks_and_names_are_refused(begun, monkeypatch):

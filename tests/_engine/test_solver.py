@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 import pytest
 
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, STALLED, check_convergence
+from dask_dml._utils.serialization import encode
+from dask_dml.core import Solver, State
 
 
 def test_a_fit_goes_on_while_there_is_more_to_gain_than_the_tolerance():
@@ -29,3 +32,21 @@ def test_an_obstacle_is_named_before_the_number_of_steps():
 
 def test_an_unknown_gap_is_no_convergence():
     assert check_convergence(math.nan, math.inf) == ""
+
+
+@dataclass(frozen=True)
+class Best:
+    point: complex
+
+
+@dataclass(frozen=True, kw_only=True)
+class SearchState(State):
+    best: Best | None = None
+
+
+def test_a_record_that_appears_after_the_first_round_is_restored():
+    class Search(Solver):
+        def start(self):
+            return SearchState()
+
+    assert Search().restore(encode(SearchState(best=Best(1 + 2j)))).best == Best(1 + 2j)

@@ -65,7 +65,8 @@ def run_in_background(
 
     def check(task: asyncio.Task[object]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            evidence = f"{work.__qualname__} raised {type(error).__name__}: {error}"
+            name = getattr(work, "__qualname__", "a background task")
+            evidence = f"{name} raised {type(error).__name__}: {error}"
             logger.error("%s", evidence, exc_info=error)
             on_failure(evidence)
 

@@ -84,7 +84,7 @@ class Request(EncodedQuery[Statistics]):
     # the intercept if there is one, then a placeholder 0 if `loss.has_width`.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)
-    # See `Ask` for `order`, `share` and `gram_share`. Sums over a subsample are scaled up to
+    # See `Ask` for `order`, `share` and `gram_fraction`. Sums over a subsample are scaled up to
     # estimate the sums over all rows. To bound the full Gram matrix from below, multiply the
     # estimate by `_matrix.sampling.lower_bound_factor`.
     order: int

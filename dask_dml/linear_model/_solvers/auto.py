@@ -329,9 +329,9 @@ def _nonzero_fractions(problem: Problem) -> Array:
     summary = problem.summary
     largest2 = np.maximum(summary.lower**2, summary.upper**2)
     squares = summary.feature_moments.sum_of_squares()
-    return np.divide(
-        squares, summary.weight * largest2, out=np.ones(len(largest2)), where=largest2 > 0.0
-    )
+    fractions = np.ones(len(largest2))
+    np.divide(squares, summary.weight * largest2, out=fractions, where=largest2 > 0.0)
+    return fractions
 
 
 def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
