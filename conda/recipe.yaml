@@ -26,8 +26,8 @@ requirements:
     - python >=3.11
     - click >=8.1,<9
     - cloudpickle >=3
-    - dask >=2026.1
-    - distributed >=2026.1
+    - dask >=2026.1.1
+    - distributed >=2026.1.1
     - fsspec >=2025.3
     - google-crc32c >=1.6,<2
     - joblib >=1.5,<2
