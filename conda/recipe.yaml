@@ -37,7 +37,7 @@ requirements:
     - numba >=0.61,<1
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
-    - pandas >=2.2,<4
+    - pandas >=2.2.2,<4
     - psutil >=5.9,<8
     - pyarrow >=16
     - scikit-learn >=1.9,<2
