@@ -119,7 +119,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         "without a penalty; set C to a finite number, or alpha > 0"
     }
 
-    C: PositiveOrInf | Literal["deprecated"] = field(default="deprecated", kw_only=False)
+    C: PositiveOrInf | Literal["deprecated"] = field(default=1.0, kw_only=False)
     alpha: NotNegative = 1.0
     l1_ratio: Fraction | None = 0.0
     class_weight: Any = None
@@ -132,7 +132,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        if not is_unset(self.C) and self.alpha != 1.0:
+        if not self._has_default_C and self.alpha != 1.0:
             raise IncompatibleError(
                 f"{type(self).__name__}(C={self.C!r}, alpha={self.alpha!r}): both set the strength "
                 "of the penalty, as alpha = 1 / C; give only one of them"
@@ -146,9 +146,13 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
             warnings.warn(f"{message}: use only l1_ratio and C or alpha", UserWarning, stacklevel=3)
 
     @property
+    def _has_default_C(self) -> bool:  # noqa: N802
+        return is_unset(self.C) or self.C == 1.0
+
+    @property
     def _given_C(self) -> float:  # noqa: N802
         """The inverse regularisation strength, whether it was given as `C` or as `alpha`."""
-        return float(_reciprocal(self.alpha) if is_unset(self.C) else self.C)
+        return float(_reciprocal(self.alpha) if self._has_default_C else self.C)
 
     @property
     def _ratio(self) -> float:
@@ -168,6 +172,11 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         return self._problem(
             np.inf if self.penalty is None else self._given_C, self._ratio, summary
         )
+
+
+def _is_default_grid(penalties: Any) -> bool:
+    """Whether `Cs` or `alphas` was left at the default, ours or that of scikit-learn 1.10."""
+    return is_unset(penalties) or (isinstance(penalties, Integral) and int(penalties) == 10)
 
 
 # The objective has a relative sampling error of about n_coefficients / n_samples. The default
@@ -261,7 +270,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     """
 
     alphas: Any = 10
-    Cs: Any = "deprecated"
+    Cs: Any = 10
     l1_ratios: Sequence[float] = (0.0,)
     cv: Any = None
     scoring: str | None = None
@@ -279,7 +288,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        if not is_unset(self.Cs) and not (isinstance(self.alphas, Integral) and self.alphas == 10):
+        if not (_is_default_grid(self.Cs) or _is_default_grid(self.alphas)):
             raise IncompatibleError(
                 f"LogisticRegressionCV(Cs={self.Cs!r}, alphas={self.alphas!r}): both list the "
                 "penalties to try, as alpha = 1 / C; give only one of them"
@@ -292,7 +301,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         """Return the values of alpha to try, and the corresponding values of C."""
         if self.penalty is None:
             return np.array([0.0]), np.array([np.inf])
-        by_alpha = is_unset(self.Cs)
+        by_alpha = _is_default_grid(self.Cs)
         parameter = "alphas" if by_alpha else "Cs"
         given = getattr(self, parameter)
         values = read_penalties("LogisticRegressionCV", parameter, given, allow_zero=by_alpha)
@@ -350,7 +359,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         # As in scikit-learn, keep the average of C if `Cs` was given, and otherwise the average of
         # alpha. The other value becomes its reciprocal.
         if not self.refit:
-            alpha, C = (alpha, _reciprocal(alpha)) if is_unset(self.Cs) else (_reciprocal(C), C)
+            by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
+            alpha, C = (alpha, _reciprocal(alpha)) if by_alpha else (_reciprocal(C), C)
         self.alpha_: Any = float(alpha)
         self.C_: Any = float(C)
         self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))

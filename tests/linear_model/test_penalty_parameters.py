@@ -53,8 +53,8 @@ def test_without_refit_the_best_alphas_are_averaged():
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        (LogisticRegression(C=1.0, alpha=4.0), r"C=1.0, alpha=4.0.*only one"),
-        (LogisticRegressionCV(Cs=10, alphas=[1.0]), r"Cs=10, alphas=\[1.0\].*only one"),
+        (LogisticRegression(C=0.5, alpha=4.0), r"C=0.5, alpha=4.0.*only one"),
+        (LogisticRegressionCV(Cs=3, alphas=[1.0]), r"Cs=3, alphas=\[1.0\].*only one"),
         (PoissonRegression(C=2.0, alpha=0.1), r"C=2.0, alpha=0.1.*only one"),
         (PoissonRegressor(l1_ratio=0.5, solver="lbfgs"), r"l1_ratio=0.5, solver='lbfgs'"),
         (TweedieRegressor(power=3, l1_ratio=0.5), r"power=3, link='auto', l1_ratio=0.5"),
