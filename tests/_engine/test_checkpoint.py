@@ -518,7 +518,8 @@ def test_there_is_no_pickle_in_a_checkpoint(tmp_path):
     for path in files:
         content = path.read_bytes()
         assert b"\x80\x04\x95" not in content, path
-        with pytest.raises(ValueError, match=r"opcode|exhausted|pickle|stack"):
+        # The wording depends on which opcode the first byte happens to be.
+        with pytest.raises(ValueError, match=r"opcode|exhausted|pickle|stack|invalid literal"):
             pickletools.dis(content, out=io.StringIO())
 
 

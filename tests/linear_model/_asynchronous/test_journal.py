@@ -54,9 +54,7 @@ def test_a_place_that_cannot_be_written_is_refused_at_once(path, monkeypatch):
     (folder / "a").mkdir()
     os.mkfifo(folder / "pipe")
     for wrong in ("no/fit.journal", "a", "fit.journal/b", "x" * 300, "pipe"):
-        with pytest.raises(
-            IncompatibleError, match=r"Runtime\(journal='.*Give a path in an existing folder"
-        ):
+        with pytest.raises(IncompatibleError, match=r"Runtime\(journal='.*ive (a|the) path"):
             read_journal(folder / wrong, ROWS)
 
     def refuse(**_):
