@@ -40,7 +40,7 @@ def is_ours(value) -> bool:
 
 def collect_examples():
     finder = doctest.DocTestFinder()
-    tests = [test for module in MODULES.values() for test in finder.find(module, globs={})]
+    tests = [test for module in MODULES.values() for test in finder.find(module)]
     # Wrappers of scikit-learn's functions claim its modules as theirs, so `find` passes them by.
     for name, value in PUBLIC.items():
         if is_ours(value) and value.__module__ not in MODULES:
@@ -58,7 +58,9 @@ def test_every_public_function_and_class_has_an_example():
 @pytest.mark.parametrize("example", list(collect_examples()))
 def test_an_example_prints_what_it_says(example, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    example.globs = {"__name__": "__main__"}
+    # Users copy public examples, so those get none of their module's names.
+    if any(example.docstring == value.__doc__ for value in PUBLIC.values()):
+        example.globs = {"__name__": "__main__"}
     report: list[str] = []
     runner = doctest.DocTestRunner(
         verbose=False, optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE

@@ -43,7 +43,7 @@ def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     assert "False" not in shown  # a cell that compares says so
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
 def test_a_notebook_is_kept_with_its_outputs(name):
     notebook = read(name)

@@ -1,29 +1,63 @@
 """scikit-learn's metrics and scorers, extended to lazy targets and predictions."""
 
+from collections.abc import Callable
+from typing import Any
+
 import sklearn.metrics
 
+from dask_dml.metrics._docstrings import with_example
 from dask_dml.metrics._scorer import accept_lazy_inputs, get_scorer
 
-accuracy_score = accept_lazy_inputs(sklearn.metrics.accuracy_score)
-average_precision_score = accept_lazy_inputs(sklearn.metrics.average_precision_score)
-balanced_accuracy_score = accept_lazy_inputs(sklearn.metrics.balanced_accuracy_score)
-brier_score_loss = accept_lazy_inputs(sklearn.metrics.brier_score_loss)
-classification_report = accept_lazy_inputs(sklearn.metrics.classification_report)
-confusion_matrix = accept_lazy_inputs(sklearn.metrics.confusion_matrix)
-f1_score = accept_lazy_inputs(sklearn.metrics.f1_score)
-log_loss = accept_lazy_inputs(sklearn.metrics.log_loss)
-mean_absolute_error = accept_lazy_inputs(sklearn.metrics.mean_absolute_error)
-mean_absolute_percentage_error = accept_lazy_inputs(sklearn.metrics.mean_absolute_percentage_error)
-mean_gamma_deviance = accept_lazy_inputs(sklearn.metrics.mean_gamma_deviance)
-mean_poisson_deviance = accept_lazy_inputs(sklearn.metrics.mean_poisson_deviance)
-mean_squared_error = accept_lazy_inputs(sklearn.metrics.mean_squared_error)
-mean_squared_log_error = accept_lazy_inputs(sklearn.metrics.mean_squared_log_error)
-mean_tweedie_deviance = accept_lazy_inputs(sklearn.metrics.mean_tweedie_deviance)
-precision_score = accept_lazy_inputs(sklearn.metrics.precision_score)
-r2_score = accept_lazy_inputs(sklearn.metrics.r2_score)
-recall_score = accept_lazy_inputs(sklearn.metrics.recall_score)
-roc_auc_score = accept_lazy_inputs(sklearn.metrics.roc_auc_score)
-roc_curve = accept_lazy_inputs(sklearn.metrics.roc_curve)
-root_mean_squared_error = accept_lazy_inputs(sklearn.metrics.root_mean_squared_error)
+# The inputs of the examples.
+_LABELS = {"y_true": [0, 1, 1, 0], "y_pred": [0, 1, 0, 0]}
+_PROBABILITIES = {"y_true": [0, 1, 1, 0], "y_pred": [0.1, 0.8, 0.3, 0.4]}
+_AMOUNTS = {"y_true": [1.0, 2.0, 4.0, 8.0], "y_pred": [1.0, 3.0, 4.0, 6.0]}
+
+
+def _wrap(
+    metric: Callable[..., Any],
+    inputs: dict[str, Any],
+    output: str,
+    call: str = "round(float({}(y_true, y_pred)), 3)",
+) -> Callable[..., Any]:
+    """Extend a metric to lazy inputs, and give it an example that prints ``output``."""
+    return with_example(accept_lazy_inputs(metric), inputs, call, output)
+
+
+accuracy_score = _wrap(sklearn.metrics.accuracy_score, _LABELS, "0.75")
+average_precision_score = _wrap(sklearn.metrics.average_precision_score, _PROBABILITIES, "0.833")
+balanced_accuracy_score = _wrap(sklearn.metrics.balanced_accuracy_score, _LABELS, "0.75")
+brier_score_loss = _wrap(sklearn.metrics.brier_score_loss, _PROBABILITIES, "0.175")
+classification_report = _wrap(
+    sklearn.metrics.classification_report,
+    _LABELS,
+    "0.75",
+    '{}(y_true, y_pred, output_dict=True)["accuracy"]',
+)
+confusion_matrix = _wrap(
+    sklearn.metrics.confusion_matrix, _LABELS, "[[2, 0], [1, 1]]", "{}(y_true, y_pred).tolist()"
+)
+f1_score = _wrap(sklearn.metrics.f1_score, _LABELS, "0.667")
+log_loss = _wrap(sklearn.metrics.log_loss, _PROBABILITIES, "0.511")
+mean_absolute_error = _wrap(sklearn.metrics.mean_absolute_error, _AMOUNTS, "0.75")
+mean_absolute_percentage_error = _wrap(
+    sklearn.metrics.mean_absolute_percentage_error, _AMOUNTS, "0.188"
+)
+mean_gamma_deviance = _wrap(sklearn.metrics.mean_gamma_deviance, _AMOUNTS, "0.059")
+mean_poisson_deviance = _wrap(sklearn.metrics.mean_poisson_deviance, _AMOUNTS, "0.245")
+mean_squared_error = _wrap(sklearn.metrics.mean_squared_error, _AMOUNTS, "1.25")
+mean_squared_log_error = _wrap(sklearn.metrics.mean_squared_log_error, _AMOUNTS, "0.036")
+mean_tweedie_deviance = _wrap(sklearn.metrics.mean_tweedie_deviance, _AMOUNTS, "1.25")
+precision_score = _wrap(sklearn.metrics.precision_score, _LABELS, "1.0")
+r2_score = _wrap(sklearn.metrics.r2_score, _AMOUNTS, "0.826")
+recall_score = _wrap(sklearn.metrics.recall_score, _LABELS, "0.5")
+roc_auc_score = _wrap(sklearn.metrics.roc_auc_score, _PROBABILITIES, "0.75")
+roc_curve = _wrap(
+    sklearn.metrics.roc_curve,
+    _PROBABILITIES,
+    "[0.0, 0.5, 0.5, 1.0, 1.0]",
+    "{}(y_true, y_pred)[1].tolist()  # true positive rates",
+)
+root_mean_squared_error = _wrap(sklearn.metrics.root_mean_squared_error, _AMOUNTS, "1.118")
 
 SCORERS = {name: get_scorer(name) for name in sklearn.metrics.get_scorer_names()}

@@ -23,6 +23,7 @@ from dask_dml._data.dask_arrays import align_row_chunks, map_rows, with_known_ch
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import IncompatibleError
+from dask_dml.metrics._docstrings import with_example
 
 __all__ = [
     "cosine_similarity",
@@ -86,17 +87,28 @@ def _compare_blocks(function: Callable[..., Any], options: Any, X: Any, Y: Any) 
     return np.asarray(function(X, None if X is Y else Y, **options))
 
 
+def _with_example(function: Callable[..., Any], output: str) -> Callable[..., Any]:
+    inputs = {"X": [[1.0, 0.0], [1.0, 1.0]]}
+    return with_example(function, inputs, "{}(X).compute().round(2).tolist()", output)
+
+
 PAIRWISE_KERNEL_FUNCTIONS = {
     name: _by_blocks(function) for name, function in pairwise.PAIRWISE_KERNEL_FUNCTIONS.items()
 }
-cosine_similarity = PAIRWISE_KERNEL_FUNCTIONS["cosine"]
-linear_kernel = PAIRWISE_KERNEL_FUNCTIONS["linear"]
-polynomial_kernel = PAIRWISE_KERNEL_FUNCTIONS["polynomial"]
-rbf_kernel = PAIRWISE_KERNEL_FUNCTIONS["rbf"]
-sigmoid_kernel = PAIRWISE_KERNEL_FUNCTIONS["sigmoid"]
-euclidean_distances = _by_blocks(pairwise.euclidean_distances)
-pairwise_distances = _by_blocks(pairwise.pairwise_distances)
-pairwise_kernels = _by_blocks(pairwise.pairwise_kernels)
+cosine_similarity = _with_example(PAIRWISE_KERNEL_FUNCTIONS["cosine"], "[[1.0, 0.71], [0.71, 1.0]]")
+linear_kernel = _with_example(PAIRWISE_KERNEL_FUNCTIONS["linear"], "[[1.0, 1.0], [1.0, 2.0]]")
+polynomial_kernel = _with_example(
+    PAIRWISE_KERNEL_FUNCTIONS["polynomial"], "[[3.38, 3.38], [3.38, 8.0]]"
+)
+rbf_kernel = _with_example(PAIRWISE_KERNEL_FUNCTIONS["rbf"], "[[1.0, 0.61], [0.61, 1.0]]")
+sigmoid_kernel = _with_example(PAIRWISE_KERNEL_FUNCTIONS["sigmoid"], "[[0.91, 0.91], [0.91, 0.96]]")
+euclidean_distances = _with_example(
+    _by_blocks(pairwise.euclidean_distances), "[[0.0, 1.0], [1.0, 0.0]]"
+)
+pairwise_distances = _with_example(
+    _by_blocks(pairwise.pairwise_distances), "[[0.0, 1.0], [1.0, 0.0]]"
+)
+pairwise_kernels = _with_example(_by_blocks(pairwise.pairwise_kernels), "[[1.0, 1.0], [1.0, 2.0]]")
 
 
 def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, Any]:

@@ -37,19 +37,23 @@ def test_a_worker_was_killed_in_mid_fit(result, lines):
     assert len(result["killed"]) == 1
 
 
+@pytest.mark.slow
 def test_the_coefficients_are_those_of_the_undisturbed_fit(result):
     assert result["same_bits"] is True
 
 
+@pytest.mark.slow
 def test_the_optimum_is_that_of_scikit_learn(result):
     assert result["gap"] < 1e-8
     assert result["unlike_sklearn"] < 1e-4
 
 
+@pytest.mark.slow
 def test_the_model_is_good_on_held_out_days(result):
     assert result["test_metrics"]["roc_auc"] > 0.8
 
 
+@pytest.mark.slow
 def test_it_writes_datasets_model_and_plot(result, folder):
     assert {path.name for path in folder.iterdir()} == FILES
     assert {path.rsplit("/", 1)[-1] for path in result["files"]} == FILES
@@ -68,6 +72,7 @@ def test_only_what_a_demo_left_is_replaced(tmp_path):
     assert (tmp_path / "train.parquet").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_the_command(result, monkeypatch):
     monkeypatch.setattr(
         demo, "run", lambda directory, days, say: say(f"{directory} {days}") or result

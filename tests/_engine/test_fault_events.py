@@ -22,6 +22,7 @@ events = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(events, st.dictionaries(st.text(min_size=20), st.integers()))
 def test_an_event_survives_its_message_with_unknown_entries(event, more):
     message = json.loads(json.dumps(event.as_message() | more))

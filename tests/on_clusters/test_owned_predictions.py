@@ -278,6 +278,7 @@ def test_what_cannot_be_predicted_from_is_named_by_row_and_columns(client, model
         models["two"].predict(dataset).compute()
 
 
+@pytest.mark.slow
 def test_without_a_client_all_is_lazy(models, homes):
     stores = [homes[owner] / "two.zarr" for owner in OWNERS]
     dataset = dml.open_dataset(stores, join="id", owners=OWNERS)

@@ -17,7 +17,7 @@ from filelock import FileLock
 from dask_dml._matrix.kernels import jit
 
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
-MAX_CPU_S, MAX_WALL_S = 10.0, 40.0
+MAX_CPU_S, MAX_WALL_S = 15.0, 45.0
 
 
 class Compilations:
@@ -38,6 +38,7 @@ class Compilations:
 
 
 COMPILATIONS = pytest.StashKey[Compilations]()
+START = pytest.StashKey[tuple[float, float]]()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -67,16 +68,22 @@ def pytest_collection_modifyitems(items):
                 item.add_marker("slow")
 
 
+def read_clocks(config) -> tuple[float, float]:
+    """Return this process's CPU time and the wall time, both without compilation."""
+    compilations = config.stash.get(COMPILATIONS, None)
+    cpu_s, wall_s = (compilations.cpu_s, compilations.wall_s) if compilations else (0.0, 0.0)
+    return time.process_time() - cpu_s, time.perf_counter() - wall_s
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    item.stash[START] = read_clocks(item.config)  # a test's fixtures count too
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    compilations = item.config.stash[COMPILATIONS]
-
-    def read_clocks():
-        return time.process_time() - compilations.cpu_s, time.perf_counter() - compilations.wall_s
-
-    start = read_clocks()
     result = yield
-    cpu_s, wall_s = np.subtract(read_clocks(), start)
+    cpu_s, wall_s = np.subtract(read_clocks(item.config), item.stash[START])
     if (cpu_s > MAX_CPU_S or wall_s > MAX_WALL_S) and not item.get_closest_marker("slow"):
         pytest.fail(
             f"this test took {wall_s:.0f} s ({cpu_s:.0f} s of CPU) without compilation, and the "
