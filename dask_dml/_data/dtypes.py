@@ -546,13 +546,13 @@ def _read_time(value: Any, zone: str | None, form: str) -> Any:
     if isinstance(value, str):
         value = parse_text.read_time(value, form)
     if value is None or isinstance(value, int | float):
-        return np.datetime64("NaT")
+        return np.datetime64("NaT", "us")
     with suppress(TypeError, ValueError, OverflowError):
         time = pd.Timestamp(value.to_timestamp() if isinstance(value, pd.Period) else value)
         if time.tzinfo is not None:
             time = time.tz_convert(zone or "UTC").tz_localize(None)
         return time.to_datetime64()
-    return np.datetime64("NaT")
+    return np.datetime64("NaT", "us")
 
 
 def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:

@@ -14,7 +14,10 @@ from dask_dml._asynchronous.transport.message import decode, encode
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.shared_memory import Mailbox, MailboxWriter
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="others always use the socket")
+pytestmark = pytest.mark.skipif(
+    sys.platform != "linux" or not hasattr(os, "memfd_create"),
+    reason="others always use the socket",
+)
 
 
 def send(mailbox, value, address=None, size=100_001, sender=None):

@@ -122,6 +122,7 @@ def test_raw_rows_for_the_last_step_of_a_pipeline_are_refused_with_the_remedy(ta
         with pytest.raises(DataError, match=r"(?s)unseen.*- kind\n.*takes model\[:-1\]\.transform"):
             use(X)
     held_out = {"X_val": X, "y_val": y}
+    model.set_params(transform_input=None)  # scikit-learn 1.10 transforms X_val by default
     with pytest.raises(DataError, match=r"(?s)X_val does not match X.*transform_input=\['X_val'\]"):
         model.fit(X, y, **{f"histgradientboostingclassifier__{k}": v for k, v in held_out.items()})
     with sklearn.config_context(enable_metadata_routing=True):

@@ -447,7 +447,9 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
         return None
     file, argument = Path(path), f"Runtime(journal={str(path)!r})"
     try:
-        if not file.exists():
+        try:
+            file.stat()  # From Python 3.14, `exists` hides errors such as a name that is too long.
+        except FileNotFoundError:
             with TemporaryFile(dir=file.resolve().parent):
                 return None
         if not file.is_file():
