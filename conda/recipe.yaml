@@ -24,7 +24,7 @@ requirements:
     - setuptools >=77
   run:
     - python >=3.11
-    - click >=8.1,<9
+    - click >=8.2,<9
     - cloudpickle >=3
     - dask >=2026.1.1
     - distributed >=2026.1.1
@@ -37,14 +37,14 @@ requirements:
     - numba >=0.61,<1
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
-    - pandas >=2.2.2,<4
+    - pandas >=2.3,<4
     - psutil >=5.9,<8
-    - pyarrow >=16
+    - pyarrow >=21
     - scikit-learn >=1.9,<2
-    - scipy >=1.13,<2
+    - scipy >=1.15,<2
     - threadpoolctl >=3.5,<4
     - tornado >=6.2,<7
-    - tqdm >=4.66,<5
+    - tqdm >=4.67.1,<5
     - zarr >=3.1.6,<4
 
 tests:
