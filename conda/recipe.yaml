@@ -26,8 +26,8 @@ requirements:
     - python >=3.11
     - click >=8.2,<9
     - cloudpickle >=3
-    - dask >=2026.1.1
-    - distributed >=2026.1.1
+    - dask >=2026.3
+    - distributed >=2026.3
     - fsspec >=2025.3
     - google-crc32c >=1.6,<2
     - joblib >=1.5,<2
@@ -37,7 +37,7 @@ requirements:
     - numba >=0.61,<1
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
-    - pandas >=2.3,<4
+    - pandas >=3.0,<4
     - psutil >=5.9,<8
     - pyarrow >=21
     - scikit-learn >=1.9,<2
