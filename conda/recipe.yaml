@@ -39,7 +39,7 @@ requirements:
     - numpy >=2.0,<3
     - pandas >=3.0,<4
     - psutil >=5.9,<8
-    - pyarrow >=21
+    - pyarrow >=24
     - scikit-learn >=1.9,<2
     - scipy >=1.15,<2
     - threadpoolctl >=3.5,<4
