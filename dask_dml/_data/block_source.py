@@ -402,10 +402,15 @@ class DaskSource:
         return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
 
 
+def needs_scheduler(task: Any) -> bool:
+    """Whether a task is a future or the barrier of a P2P shuffle, which `dask.get` cannot run."""
+    return type(task).__module__.startswith("distributed")
+
+
 def needs_cluster(graph: Mapping[Any, Any]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
     return any(
-        type(task).__module__.startswith("distributed")
+        needs_scheduler(task)
         # A frame built on persisted data depends on keys whose tasks are not in its graph.
         or not graph.keys() >= getattr(task, "dependencies", frozenset())
         for task in graph.values()

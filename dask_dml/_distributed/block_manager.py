@@ -37,6 +37,7 @@ from dask_dml._data.block_source import (
     list_continuations,
     make_raw_block,
     merge_graphs,
+    needs_scheduler,
     read_ahead,
     slice_rows,
 )
@@ -595,7 +596,7 @@ def join_graphs(
     """Build a self-contained graph for ``keys`` from the local graph and the scheduler's tasks.
 
     ``recipes`` maps keys of persisted data to the graphs that compute them. Returns None if a
-    required task is in neither.
+    required task is in neither, or can only be run by the scheduler.
     """
     joined: dict[Hashable, Any] = {}
     pending = list(keys)
@@ -605,9 +606,9 @@ def join_graphs(
             continue
         if key in recipes:
             joined |= recipes[key]
-        elif key in graph and not type(graph[key]).__module__.startswith("distributed"):
+        elif key in graph:
             joined[key] = graph[key]
             pending.extend(get_task_dependencies(graph, key))
         else:
             return None
-    return joined
+    return None if any(map(needs_scheduler, joined.values())) else joined

@@ -19,6 +19,7 @@ from distributed import Event as ClusterEvent
 from support.clusters import kill, workers_of
 
 import dask_dml as dml
+from dask_dml._distributed.block_manager import join_graphs
 
 IN_PROCESS = {
     "n_workers": 1,
@@ -288,3 +289,17 @@ def test_large_sums_that_workers_add_up_have_the_same_bits(
     assert len(sums) >= fitted.n_iter_
     if not killed:
         assert len(fetched) <= len(sums) + 2  # the survey
+
+
+@pytest.mark.parametrize(("method", "can_be_redone"), [("tasks", True), ("p2p", False)])
+def test_a_p2p_shuffle_is_not_redone_inside_one_task(client, method, can_be_redone):
+    """Doing so for a straggler's blocks would fail the fit, so that is left to Dask."""
+    frame = dd.from_pandas(pd.DataFrame({"a": range(40)}), npartitions=2)
+    frame = frame.shuffle("a", shuffle_method=method).persist()
+    wait(frame)
+    keys = [future.key for future in futures_of(frame)]
+    graph = client.run_on_scheduler(
+        lambda dask_scheduler: {key: task.run_spec for key, task in dask_scheduler.tasks.items()}
+    )
+    recipes = dict.fromkeys(keys, graph)
+    assert (join_graphs({}, keys, recipes) is not None) == can_be_redone
