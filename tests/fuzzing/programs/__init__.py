@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import pickle
+from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from functools import cache
 
@@ -66,6 +67,8 @@ class Program:
         self.fixed = fixed
         try:
             self.read()
+            if not self.is_computable():
+                return
             self.choose_model()
             self.fit(*self.split())
             for _ in range(3):
@@ -90,6 +93,15 @@ class Program:
             self.steps.append(name)
             frame, table = OPERATIONS[name](frame), OPERATIONS[name](table)
         self.frame, self.table = frame, table.set_index("id", drop=False)
+
+    def is_computable(self):
+        """Whether Dask alone can compute the frame; its persisted Arrow reads may lack a task."""
+        if "persist" in self.steps:
+            try:
+                self.frame["id"].compute()
+            except CancelledError:
+                return False
+        return True
 
     def choose_model(self):
         self.last = MODELS[self.pick("model", MODELS)]
