@@ -218,7 +218,9 @@ _HASH_SUMS = """
 import hashlib, itertools, json, sys
 import numpy as np
 import scipy.sparse
-from dask_dml.linear_model._objective import *
+from dask_dml._loss.losses import *
+from dask_dml.linear_model._objective.block_sums import block_statistics
+from dask_dml.linear_model._objective.request import Request
 from dask_dml.linear_model._objective.folds import *
 from dask_dml.linear_model._objective.queries import LinearDataSummaryQuery
 from dask_dml._engine.query import Block
