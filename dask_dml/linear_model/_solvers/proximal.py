@@ -149,6 +149,11 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         direction = minimiser - point
         change = float(l1_weights @ (np.abs(minimiser) - np.abs(point)))
         slope = float(gradient @ direction) + change
+        # A coordinate whose gradient ties with its L1 weight can only be certified very close to
+        # the optimum, so it gets one more step even if the objective has stopped changing.
+        needs_step = bool(uncertified[active].any()) and not is_negligible(
+            state.value, -state.slope
+        )
         state = state.with_direction(direction, slope)
         is_quadratic = self.goal.self_concordance == 0.0
         if is_quadratic and is_last and len(active) == len(point):
@@ -170,7 +175,9 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
             near = is_last & (excess > -0.25 * l1_weights)
             terms = self._choose_terms(minimiser, excess, near | candidates)
             state = replace(state, terms=terms, known=None)
-        state = self.goal.check(state, is_exact=is_stationary and is_last and not is_missing)
+        state = self.goal.check(
+            state, is_exact=is_stationary and is_last and not (is_missing or needs_step)
+        )
         # A subsample is solved to a tenth of its statistical error.
         n_support = max(int(np.count_nonzero(minimiser)), 1)
         enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)

@@ -259,7 +259,7 @@ for loss in (LogisticLoss(), MultinomialLoss(3), losses[-1]):
     found[f"sparse {loss}"] = hashlib.sha256(whole).hexdigest()
 held_out = FoldAssignment(np.arange(3000) % 3, X[:3000] + 0.6)
 metrics = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredError(),
-    Determination(0.1)]
+    R2Score(0.1)]
 for metric, n_outputs in itertools.product(metrics, (1, 3)):
     theta = np.sin(np.arange(3 * 4 * n_outputs * 21.0) % 97).round(3).reshape(3, 4, n_outputs, 21)
     asked = ValidationRequest(metric, theta, np.full(20, 0.1))
@@ -268,7 +268,7 @@ for metric, n_outputs in itertools.product(metrics, (1, 3)):
     found[f"{metric} {n_outputs}"] = hashlib.sha256(sums.tobytes()).hexdigest()
 basis = (X[:400] * 2.0).reshape(20, 20).astype(float)
 asked = LeaveOneOutRequest(
-    Determination(0.1), np.zeros(20), basis, basis[:4] ** 2, basis[:4], np.arange(4.0), 1e-3
+    R2Score(0.1), np.zeros(20), basis, basis[:4] ** 2, basis[:4], np.arange(4.0), 1e-3
 )
 sums = asked.evaluate(EncodedBlock(X.reshape(-1, 20), numbers, None, held_out))
 found["leave one out"] = hashlib.sha256(sums.tobytes()).hexdigest()
