@@ -64,7 +64,7 @@ TRANSFORMERS = ("MinMaxScaler", "OneHotEncoder", "OrdinalEncoder", "RobustScaler
 
 def attempt(random: np.random.Generator, folder: Path) -> None:
     """Draw an estimator, arguments and data, and check what comes of them."""
-    models = [name for name in linear_model.__all__ if name[0].isupper()]
+    models = [name for name in linear_model.__all__ if hasattr(getattr(linear_model, name), "fit")]
     others = [*TRANSFORMERS, "TableVectorizer", "SimpleImputer"]
     name = str(random.choice(models if random.random() < 0.85 else others))
     module = linear_model if name in models else preprocessing
