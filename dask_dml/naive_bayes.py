@@ -25,7 +25,7 @@ from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarize_block
+from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarise_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
@@ -46,7 +46,7 @@ class ClassSums(Payload):
     """The data summary of some rows, and their per-class sums keyed by label."""
 
     summary: DataSummary
-    by_label: dict[Any, Any]  # the results of `ClassQuery.summarize_class`
+    by_label: dict[Any, Any]  # the results of `ClassQuery.summarise_class`
 
     def __add__(self, other: Self) -> Self:
         by_label = dict(self.by_label)
@@ -61,7 +61,7 @@ class ClassQuery(Query[ClassSums]):
 
     feature_names: tuple[str, ...]
     # Maps the rows and sample weights of one class to a result that supports ``+``.
-    summarize_class: Callable[[BlockMatrix, Array | None], Any]
+    summarise_class: Callable[[BlockMatrix, Array | None], Any]
     # If True, raise an error when a block has so few rows of a class that their sums would reveal
     # the individual rows.
     is_aggregate: bool
@@ -69,7 +69,7 @@ class ClassQuery(Query[ClassSums]):
     reads = frozenset({"X", "y", "sample_weight"})
 
     def __call__(self, block: Block) -> ClassSums:
-        summary = summarize_block(TargetKind.CLASSES, self.feature_names, *block[:4])
+        summary = summarise_block(TargetKind.CLASSES, self.feature_names, *block[:4])
         weight, by_label = aligned_weight(block.sample_weight), {}
         for label in summary.classes.tolist():
             rows = np.flatnonzero(block.y == label)
@@ -81,7 +81,7 @@ class ClassQuery(Query[ClassSums]):
                     f"{block.number}. They must stay with their party, and their sums would reveal "
                     "them: write the store with larger chunks, or merge rare classes"
                 )
-            by_label[label] = self.summarize_class(take_rows(block.X, rows), class_weights)
+            by_label[label] = self.summarise_class(take_rows(block.X, rows), class_weights)
         return ClassSums(summary, by_label)
 
 
@@ -125,7 +125,7 @@ class _NaiveBayes(Estimator):
         rows = open_rows(X, y, sample_weight)
         with self._open_run(rows) as opened:
             names = opened.source.feature_names
-            query = ClassQuery(names, self._summarize_class, is_aggregate=rows.is_pinned)
+            query = ClassQuery(names, self._summarise_class, is_aggregate=rows.is_pinned)
             class_sums = opened.executor.ask(query).total
         if class_sums.summary.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
@@ -149,7 +149,7 @@ class _NaiveBayes(Estimator):
         return self
 
     @staticmethod
-    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Any:
+    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Any:
         """Compute what `_learn` needs to know about the rows of one class in one block."""
         raise NotImplementedError
 
@@ -272,7 +272,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     _fitted_numbers = ("epsilon", "n_passes")
 
     @staticmethod
-    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Moments:
+    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Moments:
         moments = compute_moments(X, weight)
         # The minimum and maximum are left out, because they would reveal values of single rows.
         return Moments(moments.weight, moments.mean, moments.scatter)
@@ -334,7 +334,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     _fitted_numbers = ("n_passes",)
 
     @staticmethod
-    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Array:
+    def _summarise_class(X: BlockMatrix, weight: Array | None) -> Array:
         return sum_columns(X, weight).sums
 
     def _learn(self, classes: Sequence[Array], summary: DataSummary, dtype: Any) -> None:

@@ -94,16 +94,16 @@ class Runtime:
 
     client: Client | Literal["local"] | None = None
     faults: FaultPolicy = field(default_factory=FaultPolicy)
-    topology: str = "master-worker"
-    consistency: str = "sync"
-    transport: str = "tcp"
-    staleness: int | None = None
-    rule: str = "tracking"
-    mixing: Any = None
-    groups: Sequence[Sequence[str]] | None = None
-    compression: str | None = None
-    aggregation: str = "sum"
-    journal: str | PathLike[str] | None = None
+    topology: str = TrainingPlan.topology
+    consistency: str = TrainingPlan.consistency
+    transport: str = TrainingPlan.transport
+    staleness: int | None = TrainingPlan.staleness
+    rule: str = TrainingPlan.rule
+    mixing: Any = TrainingPlan.mixing
+    groups: Sequence[Sequence[str]] | None = TrainingPlan.groups
+    compression: str | None = TrainingPlan.compression
+    aggregation: str = TrainingPlan.aggregation
+    journal: str | PathLike[str] | None = TrainingPlan.journal
     plan: TrainingPlan = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

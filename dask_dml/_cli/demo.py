@@ -101,16 +101,14 @@ def run(
         "gap": model.gap_,
         # This list is empty if the fit ended before the worker was killed.
         "killed": [f"round {row.round}: {row.evidence}; {row.action}" for row in lost.itertuples()],
-        # This is True if the coefficients are bit-for-bit identical to those of the fault-free fit.
-        "same_bits": model.coef_.tobytes() == undisturbed[-1].coef_.tobytes(),
+        "identical_to_undisturbed": model.coef_.tobytes() == undisturbed[-1].coef_.tobytes(),
         "seconds": {
             "undisturbed": round(undisturbed_s, 2),
             "with a worker killed": round(seconds, 2),
             "scikit-learn": round(reference_s, 2),
         },
-        # This is the largest difference from scikit-learn's coefficients, divided by our largest
-        # absolute coefficient.
-        "unlike_sklearn": float(f"{difference:.1e}"),
+        # The largest difference between the coefficients, relative to the largest coefficient.
+        "difference_from_sklearn": float(f"{difference:.1e}"),
         "files": sorted(map(str, folder.iterdir())),
     }
 

@@ -508,13 +508,13 @@ def _check_matrix(X: da.Array) -> da.Array:
 def read_ahead(
     blocks: Iterable[T | BlockLoader], n_ahead: int = READ_AHEAD
 ) -> Iterator[T | RawBlock]:
-    """Yield blocks in order, prefetching the next two while the current one is in use.
+    """Yield blocks in order, prefetching ``n_ahead`` chunks while the current one is in use.
 
     Each item of ``blocks`` is a loader, or a tuple that is already loaded and is yielded as is.
-    Prefetching keeps two requests in flight to a slow store and lets decoding use two cores. With
+    Prefetching keeps requests in flight to a slow store and lets decoding use more cores. With
     ``n_ahead=0``, a chunk is loaded only once the earlier blocks are no longer in use.
     """
-    with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="dml-read-ahead") as readers:
+    with ThreadPoolExecutor(max(n_ahead, 1), thread_name_prefix="dml-read-ahead") as readers:
         pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
         for block in blocks:
             if pending and shares_chunk(block, pending[-1][0][-1]):
@@ -527,7 +527,7 @@ def read_ahead(
                 loader = block.whole if isinstance(block, PartLoader) else block
                 # The loader runs in this task's context because user code may call `get_worker`.
                 reading = readers.submit(copy_context().run, loader)
-            if len(pending) > READ_AHEAD - 1:
+            if len(pending) >= max(n_ahead, 1):
                 yield from _take_read(*pending.popleft())
             pending.append(([block], reading))
         while pending:

@@ -311,7 +311,7 @@ class DataSummaryQuery(Query[DataSummary]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
-        return summarize_block(self.kind, self.feature_names, *block[:4])
+        return summarise_block(self.kind, self.feature_names, *block[:4])
 
     @property
     def label(self) -> str:
@@ -321,7 +321,7 @@ class DataSummaryQuery(Query[DataSummary]):
         return DataSummaryPhases(self.kind, self.feature_names, edges)
 
 
-def summarize_block(
+def summarise_block(
     kind: TargetKind,
     feature_names: tuple[str, ...],
     block: int,
@@ -329,7 +329,7 @@ def summarize_block(
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
 ) -> DataSummary:
-    """Validate and summarize one block. ``block`` is its index, which errors report."""
+    """Validate and summarise one block. ``block`` is its index, which errors report."""
     n_columns = X.shape[1]
     if n_columns != len(feature_names):
         raise DataError(
@@ -376,7 +376,7 @@ class DataSummaryPhases:
 
 @dataclass(frozen=True, slots=True)
 class FeatureSummaryPhase(Phase):
-    """Validates and summarizes a column block. ``first`` is the index of its first column in X."""
+    """Validates and summarises a column block. ``first`` is the index of its first column in X."""
 
     feature_names: tuple[str, ...]
     first: int
@@ -430,7 +430,7 @@ class FeatureSummaryPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class TargetSummaryPhase(Phase):
-    """Validates and summarizes y and the sample weights, and returns the weights as row values."""
+    """Validates and summarises y and the sample weights, and returns the weights as row values."""
 
     kind: TargetKind
 
@@ -466,7 +466,7 @@ def _add_numbers(
     summary: DataSummary, y: NDArray[np.generic], weight: Array | None, block: int
 ) -> DataSummary:
     columns = y.T if y.ndim == 2 else [y]
-    targets = tuple(_summarize_target(column, weight, block) for column in columns)
+    targets = tuple(_summarise_target(column, weight, block) for column in columns)
     row = int(np.argmin(columns[0])) if summary.n_rows else -1
     return replace(
         summary,
@@ -477,7 +477,7 @@ def _add_numbers(
     )
 
 
-def _summarize_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Moments:
+def _summarise_target(y: NDArray[np.generic], weight: Array | None, block: int) -> Moments:
     """Validate one column of y, and return its moments as scalars."""
     try:
         moments = compute_moments(y[:, None], weight)

@@ -174,15 +174,22 @@ class Solver(Generic[S]):
 
     def restore(self, stored: Encoded) -> S:
         """Rebuild a state exactly from its encoded form."""
-        initial = self.start()
-        module = type(initial).__module__
-        neighbours = {
-            name: value
-            for name, value in getattr(sys.modules.get(module), "__dict__", {}).items()
-            if is_dataclass(value) and isinstance(value, type) and value.__module__ == module
-        }
-        state: S = decode(stored, (neighbours | _record_types(initial)).__getitem__)
+        state: S = decode(stored, _restorable_types(self.start()).__getitem__)
         return state
+
+
+def _restorable_types(initial: State) -> dict[str, type]:
+    """Return the classes that a checkpoint may name, by name; see `State`.
+
+    The initial state alone is not enough, because its fields may be None or empty.
+    """
+    module = type(initial).__module__
+    defined = {
+        name: value
+        for name, value in getattr(sys.modules.get(module), "__dict__", {}).items()
+        if is_dataclass(value) and isinstance(value, type) and value.__module__ == module
+    }
+    return defined | _record_types(initial)
 
 
 def _record_types(value: Any) -> dict[str, type]:

@@ -4,7 +4,7 @@
 the mean and merges them with the formulas of Chan, Golub & LeVeque (1983), so columns with a large
 offset lose no precision.
 
-Two functions summarize a block. `compute_moments` serves fits: it takes sample weights, expects
+Two functions summarise a block. `compute_moments` serves fits: it takes sample weights, expects
 finite values and runs compiled kernels. `column_statistics` serves profiles and transformers: it
 counts and skips missing values, and needs no compilation.
 """

@@ -161,7 +161,7 @@ def _local_search(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
 
 
 @dataclass(frozen=True)
-class Sample:
+class StoredRows:
     """Dense or CSR rows, stored as plain arrays so that they can be checkpointed."""
 
     values: Array  # shape (m, p), or the stored values of CSR rows
@@ -189,7 +189,7 @@ class SeedingState(State):
 
     # Empty at first, then the centres (k, p) fitted to the first draw, and finally to all draws.
     centers: Array
-    sample: Sample  # samples from all draws so far
+    sample: StoredRows  # samples from all draws so far
     # Number of samples drawn and total sampling weight in each of the d draws, shape (d,).
     n_drawn: Array
     totals: Array
@@ -212,7 +212,10 @@ class Seeding(Solver[SeedingState]):
     def start(self) -> SeedingState:
         none = np.empty((0, self._n_features))
         return SeedingState(
-            centers=none, sample=Sample.of(none), n_drawn=np.empty(0, np.intp), totals=np.empty(0)
+            centers=none,
+            sample=StoredRows.of(none),
+            n_drawn=np.empty(0, np.intp),
+            totals=np.empty(0),
         )
 
     def ask(self, state: SeedingState) -> Query[SelectedRows]:
@@ -228,7 +231,7 @@ class Seeding(Solver[SeedingState]):
         n_new, starts = len(result.keys), self._starts
         state = replace(
             state,
-            sample=Sample.of(rows),
+            sample=StoredRows.of(rows),
             n_drawn=np.append(state.n_drawn, n_new),
             totals=np.append(state.totals, result.total),
         )

@@ -70,7 +70,7 @@ class Run:
     max_iter: int
     tol: float
 
-    def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
+    def summarise(self, query: DataSummaryQuery) -> RoundResult[Any]:
         """Compute the data summary, and check it against the checkpoint if there is one."""
         summary = self.executor.ask(query)
         if summary.total.weight <= 0.0:
@@ -637,7 +637,7 @@ def train(
     estimator._check_arguments()
     with estimator._open_run(open_rows(X, y, sample_weight)) as opened:
         query = DataSummaryQuery(estimator._target_kind, opened.source.feature_names)
-        summary = opened.summarize(query)
+        summary = opened.summarise(query)
         spec = opened.describe(type(estimator).__name__)
         state: S
         state, passes = opened.train(make_solver(summary.total), spec, summary)

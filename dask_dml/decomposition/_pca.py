@@ -224,8 +224,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 self._check_width(n_columns)
             has_scatter = n_columns <= MAX_GRAM_FEATURES
             query = LinearDataSummaryQuery(TargetKind.NONE, names, with_moments=has_scatter)
-            summarized = opened.summarize(query)
-            summary = summarized.total
+            summarised = opened.summarise(query)
+            summary = summarised.total
             n_rows, scale = summary.n_rows, summary.n_rows / summary.weight
             n_wanted = min(n_known, n_rows) or self._resolve_n_components(n_rows, n_columns)
             n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
@@ -238,7 +238,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 # already. Setting `n_wanted` to 0 skips the pass that refines small eigenvalues.
                 if isinstance(self.n_components, float):
                     n_wanted = 0
-                executor = PrecomputedSums(opened.executor, Projection, known, summarized)
+                executor = PrecomputedSums(opened.executor, Projection, known, summarised)
                 opened = replace(opened, executor=executor)
             elif n_vectors > MAX_GRAM_FEATURES:
                 raise IncompatibleError(
@@ -252,7 +252,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             kept = slice(None) if used is None else used
             limits = n_wanted, n_vectors, self._max_iter, self.tol
             solver = Eigensolver(mean[kept], total, scale, offset[kept], *limits, seed, used)
-            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarized)
+            state, self.n_passes_ = opened.train(solver, opened.describe(name), summarised)
         self.n_iter_ = state.n_iter
         columns = Moments(n_rows, mean, scatters)
         vectors = np.zeros((len(state.vectors), n_columns))

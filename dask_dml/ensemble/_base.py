@@ -250,7 +250,7 @@ class TreeEstimator(RunParameters, Estimator):
                     "fit on a sample of the rows"
                 )
             query = DataSummaryQuery(self._target_kind, opened.source.feature_names)
-            summary = opened.summarize(query)
+            summary = opened.summarise(query)
             with closing(HelperThreads()) as helpers:
                 solver = make_solver(summary.total, initial, seed, helpers)
                 spec = opened.describe("trees", type(solver.objective.loss).__name__)

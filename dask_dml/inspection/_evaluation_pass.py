@@ -170,7 +170,7 @@ def _copy_for_workers(step: Any) -> Any:
     return copied
 
 
-class Sample(NamedTuple):
+class EvaluationSample(NamedTuple):
     """A random sample of the test set, as a DataFrame, with its targets."""
 
     table: pd.DataFrame
@@ -195,7 +195,7 @@ class EvaluationData:
     groups: dict[str, pd.DataFrame] | None = None
     time: str = ""
     times: pd.DataFrame | None = None
-    sample: Sample | None = None
+    sample: EvaluationSample | None = None
 
 
 class _Part(NamedTuple):
@@ -384,7 +384,7 @@ def _join(names: Sequence[Any], parts: Sequence[_Part]) -> EvaluationData:
     kept = np.argsort(ranks)[:_SAMPLE_ROWS]
     table = pd.concat([part.table for part in parts], ignore_index=True)
     rebuild = partial(_from_table, like=parts[0].like, names=names)
-    sample = Sample(
+    sample = EvaluationSample(
         table.iloc[kept].reset_index(drop=True),
         np.concatenate([part.y for part in parts])[kept],
         rebuild,

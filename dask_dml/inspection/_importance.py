@@ -23,7 +23,7 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.dtypes import category_name, default_names, factorise
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._evaluation_pass import MISSING, FittedSteps, Sample
+from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._summary import compute_class_indices
 
@@ -59,7 +59,7 @@ _DAY = np.timedelta64(1, "D")
 
 
 def compute_feature_importance(
-    steps: FittedSteps, sample: Sample, n_fitted: int | None
+    steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None
 ) -> dict[str, Any]:
     """Compute the feature importance section of `report.html`.
 
@@ -92,7 +92,7 @@ def compute_feature_importance(
 
 
 def _compute_permutation_importance(
-    steps: FittedSteps, sample: Sample
+    steps: FittedSteps, sample: EvaluationSample
 ) -> list[tuple[Any, float, float]]:
     """Return (column name, mean importance, standard deviation) tuples, most important first.
 
@@ -118,7 +118,7 @@ def _compute_permutation_importance(
     return [(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
 
 
-def _score(steps: FittedSteps, sample: Sample, table: pd.DataFrame) -> Array:
+def _score(steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame) -> Array:
     return np.asarray(compute_scores(steps.last, steps.encode(sample.rebuild(table))))
 
 
@@ -169,7 +169,7 @@ class _Grid(NamedTuple):
     n_more: int = 0  # number of categories that are not shown
 
 
-def _build_grids(steps: FittedSteps, sample: Sample, name: Any) -> Iterator[_Grid]:
+def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Iterator[_Grid]:
     """Yield the grid for a column. A datetime has up to three: hour, weekday and date."""
     column = sample.table[name]
     base = column[:_EFFECT_ROWS]
@@ -207,7 +207,11 @@ def _build_grids(steps: FittedSteps, sample: Sample, name: Any) -> Iterator[_Gri
 
 
 def _select_strongest(
-    steps: FittedSteps, sample: Sample, name: Any, rows: NDArray[np.intp], counts: NDArray[np.intp]
+    steps: FittedSteps,
+    sample: EvaluationSample,
+    name: Any,
+    rows: NDArray[np.intp],
+    counts: NDArray[np.intp],
 ) -> NDArray[np.intp]:
     """Choose the `_MAX_CATEGORIES` categories of column ``name`` to plot, and return their indices.
 
@@ -259,7 +263,7 @@ def _build_time_grids(column: pd.Series[Any], times: Any) -> Iterator[_Grid]:
 
 
 def _compute_partial_dependence(
-    steps: FittedSteps, sample: Sample, replicates: Sequence[Any], name: Any, grid: _Grid
+    steps: FittedSteps, sample: EvaluationSample, replicates: Sequence[Any], name: Any, grid: _Grid
 ) -> dict[str, Any]:
     """Compute the partial dependence on a column over a grid, with its standard errors."""
     base, n_points = sample.table[:_EFFECT_ROWS], len(grid.at)
@@ -288,7 +292,7 @@ def _compute_partial_dependence(
 
 
 def _make_replicates(
-    steps: FittedSteps, sample: Sample, n_fitted: int | None
+    steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None
 ) -> tuple[list[tuple[Any, float]], str]:
     """Return variants of the last step that reflect its sampling variability, and a caption.
 
@@ -381,7 +385,7 @@ def _draw_coefficients(last: Any) -> list[Any]:
 
 
 def _explain_trees(
-    steps: FittedSteps, sample: Sample, columns: Sequence[Any]
+    steps: FittedSteps, sample: EvaluationSample, columns: Sequence[Any]
 ) -> dict[str, Any] | None:
     """Return the SHAP section of the report, or None if there are no SHAP values to show.
 

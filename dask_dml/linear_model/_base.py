@@ -254,7 +254,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         )
         has_moments = len(source.feature_names) <= self._max_moment_features()
         with_moments = has_whole_rows and plan.is_default and has_moments
-        summary = self._summarize_data(run, fraction, with_moments)
+        summary = self._summarise_data(run, fraction, with_moments)
         outcomes: list[Outcome] = []
         for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
@@ -276,11 +276,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
         return outcomes
 
-    def _summarize_data(
+    def _summarise_data(
         self, run: Run, fraction: float = 0.0, with_moments: bool = False
     ) -> RoundResult[LinearDataSummary]:
         kind, names = self._target_kind, run.source.feature_names
-        return run.summarize(LinearDataSummaryQuery(kind, names, fraction, with_moments))
+        return run.summarise(LinearDataSummaryQuery(kind, names, fraction, with_moments))
 
     def _choose_sample_fraction(self, source: Source) -> float:
         """Return the fraction of rows to fit first in this process, or 0 to skip that step.

@@ -95,7 +95,7 @@ class JointlySolved(CrossValidated):
 
     def _minimise(self, run: Run) -> list[Outcome]:
         fraction, passes = self._choose_sample_fraction(run.source), 1.0
-        summary = self._summarize_data(run, fraction)
+        summary = self._summarise_data(run, fraction)
         encoded = [self._encode_target(total) for total in summary.total.split_targets()]
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         solvers: list[JointNewton] = []

@@ -453,7 +453,7 @@ class LassoCV(CrossValidated, LinearRegressor):
         read_penalties(type(self).__name__, "alphas", self.alphas, allow_zero=True)
 
     def _minimise(self, run: Run) -> list[Outcome]:
-        summary = self._summarize_data(run)
+        summary = self._summarise_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         name, n_columns = type(self).__name__, len(run.source.feature_names)
         nbytes = 8 * n_folds * (n_columns + 1) ** 2

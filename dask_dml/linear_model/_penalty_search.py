@@ -153,11 +153,11 @@ def search_penalties(
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         fraction = first._choose_sample_fraction(run.source)
-        summary, passes = first._summarize_data(run, fraction), 1.0
+        summary, passes = first._summarise_data(run, fraction), 1.0
         total, n_folds = summary.total, len(splits) + 2
         sets = [*trained, tuple(sorted({k for each in trained for k in each}))]
         set_summaries = [
-            _summarize_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
+            _summarise_subset(total, y, weight, np.isin(fold_of_row, each)) for each in sets
         ]
         if any((each.class_rows == 0).any() for each in set_summaries):
             raise IncompatibleError("a class is missing from one of the training sets")
@@ -228,7 +228,7 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
     return True
 
 
-def _summarize_subset(
+def _summarise_subset(
     summary: DataSummary, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
 ) -> DataSummary:
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""

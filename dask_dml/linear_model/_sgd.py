@@ -191,7 +191,7 @@ class _StochasticDescent(LinearEstimator):
             n_columns = len(run.source.feature_names)
             if is_partial and coef is not None:
                 self._check_width(n_columns)
-            summary_result = self._summarize_data(run)
+            summary_result = self._summarise_data(run)
             summary = summary_result.total
             class_weight, encoder = self._encode(summary, is_partial)
             theta = self._initial_parameters((len(class_weight), n_columns), coef, intercept)

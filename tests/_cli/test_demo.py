@@ -39,13 +39,13 @@ def test_a_worker_was_killed_in_mid_fit(result, lines):
 
 @pytest.mark.slow
 def test_the_coefficients_are_those_of_the_undisturbed_fit(result):
-    assert result["same_bits"] is True
+    assert result["identical_to_undisturbed"] is True
 
 
 @pytest.mark.slow
 def test_the_optimum_is_that_of_scikit_learn(result):
     assert result["gap"] < 1e-8
-    assert result["unlike_sklearn"] < 1e-4
+    assert result["difference_from_sklearn"] < 1e-4
 
 
 @pytest.mark.slow
@@ -79,9 +79,9 @@ def test_the_command(result, monkeypatch):
     )
     done = CliRunner().invoke(main, ["demo", "--days", "14"])
     assert (done.exit_code, done.stderr) == (0, "demo-output 14\n")
-    assert "same bits" in done.stdout
+    assert "identical to undisturbed" in done.stdout
     done = CliRunner().invoke(main, ["demo", "--json"])
-    assert json.loads(done.stdout)["same_bits"]
+    assert json.loads(done.stdout)["identical_to_undisturbed"]
     assert CliRunner().invoke(main, ["demo", "--days", "3"]).exit_code == 2
 
 

@@ -450,7 +450,6 @@ def test_scheduler_http_application(scheduler):
 
 
 def test_bokeh_applications_and_template_variables(scheduler):
-    pytest.importorskip("bokeh")
     from bokeh.application import Application
     from bokeh.server.contexts import ApplicationContext
     from distributed.dashboard.scheduler import template_variables

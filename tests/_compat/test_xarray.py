@@ -1,9 +1,7 @@
 import numpy as np
-import pytest
+import xarray as xr
 
 from dask_dml._compat.xarray import is_unread
-
-xr = pytest.importorskip("xarray")
 
 
 def test_in_memory_is_false_until_an_array_is_loaded():

@@ -11,7 +11,7 @@ from support.bits import same_bits
 
 from dask_dml._data.block_source import ArraySource, RawBlock
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarize_block
+from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, summarise_block
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block, TreeSum
@@ -54,7 +54,7 @@ def by_hand(given, request=REQUEST):
     surveys, sums = TreeSum(len(CHUNKS)), TreeSum(len(CHUNKS))
     for number, load in enumerate(given.loaders()):
         block = load()
-        surveys.add((0, number), summarize_block(TargetKind.CLASSES, NAMES, number, *block))
+        surveys.add((0, number), summarise_block(TargetKind.CLASSES, NAMES, number, *block))
         target, weight, _ = ENCODER.encode(block.y, block.sample_weight)
         sums.add((0, number), block_statistics(request, block.X, target, weight))
     return surveys.value, sums.value

@@ -201,7 +201,7 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 def scan_file(
     file: File, options: CsvOptions, columns: Collection[str]
 ) -> tuple[list[CsvPart], dict[str, TextSummary]]:
-    """Read a whole file, split it into parts at row boundaries, and summarize each column."""
+    """Read a whole file, split it into parts at row boundaries, and summarise each column."""
     whole = read_head(file, options)
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)

@@ -248,7 +248,7 @@ def _ingest_frame(
     label: str,
     write_options: dict[str, Any],
 ) -> Dataset:
-    """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
+    """Summarise, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
     arrow()  # fail early, with installation instructions, if pyarrow is missing
     if columns["categorical"] and write_options["layout"] != "horizontal":
         raise IncompatibleError(
