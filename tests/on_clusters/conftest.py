@@ -163,12 +163,12 @@ class Warnings(logging.Handler):
 
 
 @pytest.fixture
-def quiet(client: Client) -> Iterator[None]:
-    """Fail the test if scheduler, nannies or client log a warning."""
+def quiet(client: Client) -> Iterator[list[str]]:
+    """Fail the test if scheduler, nannies or client log a warning. Yields the warnings so far."""
     handler = Warnings()
     logger = logging.getLogger("distributed")
     logger.addHandler(handler)
-    yield
+    yield handler.messages
     logger.removeHandler(handler)
     assert handler.messages == []
 

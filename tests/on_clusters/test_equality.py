@@ -174,7 +174,7 @@ def test_a_store_is_read_by_the_workers(client, problem, local, same_bits, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("n_workers", "threads"), [(3, 1), (1, 2)])
-def test_any_number_of_workers_and_threads(problem, local, same_bits, n_workers, threads):
+def test_any_number_of_workers_and_threads(problem, local, same_bits, quiet, n_workers, threads):
     data = problem.lazy(problem.X), problem.lazy(problem.three)
     with (
         LocalCluster(
@@ -186,6 +186,8 @@ def test_any_number_of_workers_and_threads(problem, local, same_bits, n_workers,
         Client(cluster),
     ):
         fitted = LogisticRegression().fit(*data)
+        assert quiet == []
+    quiet.clear()  # Dask warns if a heartbeat is in flight when it closes a worker.
     same_bits(fitted, LogisticRegression(runtime=local).fit(*data))
     assert set(fitted.history_["workers"]) == {n_workers}
 
