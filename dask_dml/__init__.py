@@ -4,7 +4,8 @@ import sys
 
 from dask_dml._utils.lazy_import import attach
 
-# Every `dask` command imports this package to find `dask dml`, and must not wait for these imports.
+# Dask's command-line tool imports this package on every run, to register `dask dml`. In that case
+# we skip these slow imports, so that unrelated `dask` commands start quickly.
 if "dask.cli" not in sys.modules:
     import dask.array  # noqa: F401
     import distributed  # noqa: F401

@@ -1,4 +1,4 @@
-"""Events emitted during a fit. Every function in an estimator's ``callbacks`` receives them all."""
+"""The events that a fit emits. Each function in ``callbacks`` is called with every event."""
 
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted

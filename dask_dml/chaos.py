@@ -18,7 +18,8 @@ from dask_dml._compat.distributed import fetch_workers
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 
-# The shell command for each kind of fault. The initial sleep lets the worker reply to the request.
+# The shell command for each kind of fault. Where a command starts with a sleep, this gives the
+# worker time to reply to `Client.run` before it is killed or stopped.
 _COMMANDS = {
     "kill": "sleep 0.1; kill -KILL {pid}",
     "stop": "sleep 0.1; kill -STOP {pid}; sleep {duration_s}; kill -CONT {pid}",
@@ -159,7 +160,7 @@ def _disturb(kind: str, duration_s: float) -> None:
     """Inject a fault into the current process by sending it signals from a child process."""
     n_stops = int(duration_s / _SLOW_CYCLE_S)
     command = _COMMANDS[kind].format(pid=os.getpid(), duration_s=duration_s, n_stops=n_stops)
-    # stderr is discarded because the shell would complain if the worker exits before the command.
+    # We discard stderr, because `kill` prints an error if the worker has already exited.
     subprocess.Popen(["/bin/sh", "-c", command], start_new_session=True, stderr=subprocess.DEVNULL)
 
 

@@ -59,13 +59,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     Parameters and attributes are the same as in `sklearn.compose.ColumnTransformer`. For Dask
     arrays and DataFrames, files and datasets, the transformers must come from this package, alone
     or in pipelines, and only the columns that are used are read. Scalers, encoders, imputers, text
-    vectorizers and `TableVectorizer` are fitted in one shared pass. Models such as `PCA` make their
-    own passes, and so do later pipeline steps that cannot be fitted from the first step's summary.
-    The density for ``sparse_threshold`` is estimated from up to 1,000 random rows.
+    vectorizers and `TableVectorizer` are all fitted in a single pass over the data. Models such as
+    `PCA` need additional passes. So does a later step of a pipeline, unless it can be fitted from
+    the statistics collected for the first step. The density that is compared with
+    ``sparse_threshold`` is estimated from up to 1,000 random rows.
 
-    If a transformer outputs category codes, as `dask_dml.preprocessing.OneHotEncoder` does, and
-    none outputs a sparse matrix, the result keeps the codes. Numeric features then come before
-    one-hot features, both in the result and in `get_feature_names_out`.
+    `dask_dml.preprocessing.OneHotEncoder` stores its output compactly, as integer category codes.
+    If any transformer outputs such codes and none outputs a sparse matrix, the combined result also
+    uses codes. Numeric features then come before one-hot features, both in the result and in
+    `get_feature_names_out`.
 
     Examples
     --------
@@ -79,7 +81,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     [[-1.0, 0.0, 1.0], [1.0, 1.0, 0.0]]
     """
 
-    # The position of each output feature in scikit-learn's order, or None if it is not reordered.
+    # When one-hot features are moved behind the numeric ones, this gives the position that each
+    # output feature would have in scikit-learn. It is None if the output has no category codes.
     _order: NDArray[np.intp] | None = None
 
     def get_feature_names_out(self, input_features: Any = None) -> NDArray[np.object_]:
@@ -107,7 +110,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     def _csv_options(self) -> CsvOptions:
         own_options = super()._csv_options()
-        # A branch without columns is not fitted.
+        # Transformers that were given no columns are never fitted, so we skip them.
         used = self._iter(True, False, skip_drop=True, skip_empty_columns=True)
         options = [own_options, *(get_csv_options(each) for _, each, *_ in used)]
         return CsvOptions(
@@ -148,7 +151,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return branches
 
     def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
-        """Return the branches that produce features, each with its input columns of ``table``."""
+        """Pair each transformer with its input columns of ``table``.
+
+        Transformers that are set to "drop" or have no columns are left out.
+        """
         frame, names = table.frame, table.columns
         if not table.is_raw:
             frame = frame.map_partitions(
@@ -170,10 +176,11 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             columns, surrogate = names[indices[name]], None
             if isinstance(table.surrogate, SurrogateSample) and not fitted:
                 surrogate = table.surrogate.iloc[:, indices[name]]
-                # Cross-fitting folds depend on all input columns, so they differ for this branch.
+                # Discard the target statistics. They were computed per cross-fitting fold, and a
+                # row's fold depends on all input columns, of which this transformer sees a subset.
                 surrogate.targets = {}
-            # Selecting inside a function hides the selection from Dask's optimizer, which would
-            # otherwise push it into the reader and read the source once per branch.
+            # We select the columns inside a function to hide the selection from Dask's optimiser.
+            # Otherwise, Dask would push it into the reader and read the data once per transformer.
             selection = map_partitions(partial(_take, columns), frame, table.lengths)
             dtype = float_type(selection.dtypes)
             rows = FrameEncoding(
@@ -246,7 +253,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return frame[[name for name in frame.columns if name in used]]
 
     def _choose_sparsity(self, Xs: Sequence[Any]) -> None:
-        """Apply ``sparse_threshold`` as scikit-learn does, counting one-hot features as sparse."""
+        """Decide whether the output is sparse, by comparing its density with ``sparse_threshold``.
+
+        This follows scikit-learn. For one-hot features, only the ones count towards the density.
+        """
         self.sparse_output_ = False
         if any(map(issparse, Xs)):
             density = sum(map(_values_per_row, Xs)) / sum(X.shape[1] for X in Xs)
@@ -298,12 +308,15 @@ class _Branch(NamedTuple):
     name: str
     transformer: Any
     table: FrameEncoding
-    is_scalar: bool  # the column was given as a scalar, so the transformer takes a Series
+    is_scalar: bool  # whether one column was given without a list, so that the input is a Series
     weight: float | None
     shared: Any
 
     def summariser(self) -> Any:
-        """Return the first step's function to summarise a partition; None if it needs no pass."""
+        """Return a function that computes the first step's statistics on one partition.
+
+        Returns None if that step does not need such statistics to be fitted.
+        """
         first, *later = flatten_pipeline(self.transformer) or [None]
         if self.is_scalar and isinstance(first, LazyTransformer):
             open_table(self._input)  # raises, since this step needs 2D input
@@ -311,14 +324,21 @@ class _Branch(NamedTuple):
 
     @property
     def keeps_surrogate(self) -> bool:
-        """Whether to summarise this branch for later steps, though its first step needs no pass."""
+        """Whether to collect column statistics even though the first step does not need them.
+
+        They are passed on as a `SurrogateSample`, a small table with the same statistics as the
+        data, so that later pipeline steps can be fitted without another pass.
+        """
         first, *_ = flatten_pipeline(self.transformer) or [None]
         is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
         is_known = self.table.surrogate is not None or isinstance(first, ColumnTransformer)
         return is_passed_on and not (is_known or has_non_numeric_values(self.table.source))
 
     def fit_transform(self, summary: Any, y: Any) -> Features:
-        """Fit and apply the steps in turn; the first is fitted from ``summary`` if one is given."""
+        """Fit and apply the transformer's pipeline steps in order.
+
+        If ``summary`` is given, the first step is fitted from these precomputed column statistics.
+        """
         steps, table = flatten_pipeline(self.transformer), self.table
         if summary is not None and hasattr(steps[0], "_with_summary"):
             table = steps[0]._with_summary(table, summary, steps[1:])
@@ -335,7 +355,8 @@ class _Branch(NamedTuple):
         for step in steps:
             is_combined = hasattr(step, "fit_transform")
             X = step.fit_transform(X, y) if is_combined else step.fit(X, y).transform(X)
-            if isinstance(step, LazyTransformer):  # pass on a DataFrame, as for in-memory data
+            # Give the next step a DataFrame, as it would get if the data were in memory.
+            if isinstance(step, LazyTransformer):
                 X = in_container(X, table.frame, step)
         return self._features(X, X.shape[1])
 
@@ -379,7 +400,7 @@ def _transform_part(transformer: Any, is_scalar: bool, meta: Any, part: pd.DataF
 
 @dataclass(frozen=True)
 class _Summary:
-    """One summary per branch and a random sample of the rows, for one or more partitions."""
+    """Each transformer's column statistics and a random sample of rows, for some partitions."""
 
     lengths: tuple[int, ...]
     branches: dict[str, Any]
@@ -402,7 +423,10 @@ def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
 
 
 def _shared_summariser(branches: Sequence[_Branch]) -> Any:
-    """Return one function that summarises a partition for all branches; None if none needs it."""
+    """Return a function that computes the statistics for all transformers on one partition.
+
+    Returns None if no transformer needs statistics.
+    """
     needed = [branch.summariser() for branch in branches]
     if not any(needed):
         return None
@@ -454,7 +478,7 @@ def _foreign_steps(transformer: Any) -> Iterator[Any]:
 
 
 def _have_codes(Xs: Any) -> bool:
-    """Whether some blocks contain category codes and none is a sparse matrix."""
+    """Whether any of the outputs ``Xs`` contains category codes and none is a sparse matrix."""
     has_codes = any(isinstance(X, CategoricalBlock) and X.sizes for X in Xs)
     return has_codes and not any(map(issparse, Xs))
 

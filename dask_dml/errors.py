@@ -17,7 +17,7 @@ users would already catch for the same mistake::
     │   ├── NoWorkersError
     │   ├── WorkerPackageError
     │   ├── TransportError                a blocked port, or no message broker
-    │   └── PreconditionerLostError       a column block's Hessian was lost with its worker
+    │   └── PreconditionerLostError       a worker died and its part of the Hessian was lost
     ├── StaleRunError (RuntimeError)      a message from another run
     ├── MessageError (ValueError)         a truncated, corrupt or unrecognised message
     └── FitError (RuntimeError)           a fit that started but could not finish
@@ -46,8 +46,8 @@ __all__ = [
     "WorkerPackageError",
 ]
 
-# The exceptions that parsing can raise when content has valid checksums but is malformed, because
-# another program wrote it.
+# A file or message written by another program can have valid checksums and still be malformed.
+# These are the exceptions that parsing it may raise.
 MALFORMED_CONTENT_ERRORS = (
     ArithmeticError, AttributeError, LookupError, MemoryError, RecursionError, TypeError,
     ValueError,
@@ -100,7 +100,7 @@ class IncompatibleError(DaskDMLError, ValueError, NotImplementedError):
 
 
 class IngestError(DaskDMLError, ValueError):
-    """A source cannot be converted to a dataset, as it is unreadable, truncated or not numeric.
+    """The input to `ingest` is unreadable, truncated or not numeric, so no dataset can be made.
 
     Examples
     --------
@@ -227,7 +227,7 @@ class ClusterError(DaskDMLError, RuntimeError):
 
 
 class NoWorkersError(ClusterError):
-    """The cluster has no usable workers, or none that belong to a required party.
+    """The cluster has no usable workers or, in a federated fit, none for one of the parties.
 
     Examples
     --------
@@ -260,7 +260,7 @@ class TransportError(ClusterError):
 
 
 class PreconditionerLostError(ClusterError):
-    """The Hessian of a column block was lost with its worker, and must be computed again.
+    """A worker that held the Hessian of some columns was lost, so that Hessian must be recomputed.
 
     Examples
     --------
@@ -271,7 +271,7 @@ class PreconditionerLostError(ClusterError):
 
 
 class StaleRunError(DaskDMLError, RuntimeError):
-    """A message belongs to a run that has ended, or to a different run than the receiver's.
+    """A process received a message from a fit that has ended, or that it is not taking part in.
 
     Examples
     --------
@@ -300,10 +300,11 @@ class FitError(DaskDMLError, RuntimeError):
     run : str
         Identifier of the run.
     round : int
-        Index of the round that failed, as in ``history_``. It is -1 for the data summary before
-        the first round, and for any pass over the data after the last round.
+        Index of the round that failed, as in ``history_``. It is -1 if the failure was outside the
+        solver's rounds: in the first pass, which summarises the data, or in a pass after the last
+        round.
     blocks : tuple of int
-        Blocks that produced no result.
+        Indices of the blocks of data that produced no result.
     worker : str or None
         Address of the worker that failed, if known.
 

@@ -22,7 +22,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     Parameters and attributes are the same as in `sklearn.impute.SimpleImputer`. Dask arrays and
     DataFrames, files and datasets are fitted in one pass and transformed lazily.
 
-    For such input, the median is estimated from a random sample; see
+    For those inputs, the median is estimated from a random sample; see
     `dask_dml.preprocessing.RobustScaler` for the accuracy. The most frequent value is exact for
     columns with up to 50,000 distinct values.
 

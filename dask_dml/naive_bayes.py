@@ -43,10 +43,10 @@ _TINY = np.finfo(np.float64).tiny
 
 @dataclass(frozen=True, slots=True)
 class ClassSums(Payload):
-    """The data summary of some rows, and their per-class sums keyed by label."""
+    """Statistics of some rows: an overall `DataSummary`, and the sums for each class label."""
 
     summary: DataSummary
-    by_label: dict[Any, Any]  # the results of `ClassQuery.summarise_class`
+    by_label: dict[Any, Any]  # maps each label to its result from `ClassQuery.summarise_class`
 
     def __add__(self, other: Self) -> Self:
         by_label = dict(self.by_label)
@@ -62,8 +62,8 @@ class ClassQuery(Query[ClassSums]):
     feature_names: tuple[str, ...]
     # Maps the rows and sample weights of one class to a result that supports ``+``.
     summarise_class: Callable[[BlockMatrix, Array | None], Any]
-    # If True, raise an error when a block has so few rows of a class that their sums would reveal
-    # the individual rows.
+    # If True, protect private data: raise an error when a block has so few rows of a class that
+    # their sums would reveal the individual rows.
     is_aggregate: bool
 
     reads = frozenset({"X", "y", "sample_weight"})
@@ -150,7 +150,7 @@ class _NaiveBayes(Estimator):
 
     @staticmethod
     def _summarise_class(X: BlockMatrix, weight: Array | None) -> Any:
-        """Compute what `_learn` needs to know about the rows of one class in one block."""
+        """Compute the sufficient statistics of X, which holds one block's rows of one class."""
         raise NotImplementedError
 
     def _learn(self, classes: Sequence[Any], summary: DataSummary, dtype: Any) -> None:
@@ -184,7 +184,7 @@ class _NaiveBayes(Estimator):
         the dtype and number of columns of its output; a width of 0 means a vector.
         """
         check_is_fitted(self)
-        # Tasks get a minimal copy of the model, without the training history.
+        # Send the Dask tasks a minimal copy of the model, without the training history.
         model: Any = object.__new__(type(self))
         vars(model).update({f"{n}_": getattr(self, f"{n}_").copy() for n in self._fitted})
         apply = partial(_apply, transform, model, self._column_names(), dtype)
@@ -274,7 +274,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     @staticmethod
     def _summarise_class(X: BlockMatrix, weight: Array | None) -> Moments:
         moments = compute_moments(X, weight)
-        # The minimum and maximum are left out, because they would reveal values of single rows.
+        # Leave out the minimum and maximum, because they would reveal values from private rows.
         return Moments(moments.weight, moments.mean, moments.scatter)
 
     def _learn(self, classes: Sequence[Moments], summary: DataSummary, dtype: Any) -> None:
@@ -298,7 +298,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         if isinstance(X, np.ndarray):
             pairs = zip(means, variances, strict=True)
             squares = np.stack([((X - m) ** 2 / v).sum(axis=1) for m, v in pairs], axis=1)
-        else:  # for sparse X, expand the square so that only the stored values are visited
+        else:  # for sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse
             squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
             squares = squares + (means**2 / variances).sum(axis=1)
         scales = np.log(2.0 * np.pi * variances).sum(axis=1)

@@ -138,7 +138,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
-        # `Pipeline.set_output` skips steps that are not transformers, so any estimator is safe.
+        # Going through a pipeline makes this work for any estimator, because `Pipeline.set_output`
+        # skips steps that are not transformers.
         make_pipeline(self.estimator, self._model).set_output(transform=transform)
         return self
 
@@ -171,7 +172,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return super().__sklearn_tags__() if self.estimator is None else get_tags(self.estimator)
 
     def _block_names(self, X: Any) -> list[str] | None:
-        """Return the feature names of a dataset if the estimator was fitted with names."""
+        """Return the feature names if X is a dataset and the estimator was fitted with names."""
         return _dataset_names(X) if hasattr(self._model, "feature_names_in_") else None
 
     def _map(self, method: str, X: Any) -> Any:
@@ -187,7 +188,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         names = self._block_names(X)
         empty = self._infer_meta(method, blocks, frame, names)
         with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
-            model = deepcopy(model)  # a later fit must not change lazy results
+            model = deepcopy(model)  # so that refitting does not change lazy results
         apply = partial(_apply, model, method, names, empty)
         if hasattr(empty, "iloc"):
             import dask.dataframe as dd
@@ -212,7 +213,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if frame is not None:
             from dask.dataframe.dispatch import meta_nonempty
 
-            row = meta_nonempty(frame._meta).iloc[:1]  # drop Dask's second row, which has NaNs
+            # Dask's dummy frame has two rows. Keep only the first, because the second has NaNs.
+            row = meta_nonempty(frame._meta).iloc[:1]
         else:
             row = np.ones((1, blocks.shape[1]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
@@ -341,11 +343,13 @@ class Incremental(ParallelPostFit):
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
         lengths = known_lengths(arrays["y"])
-        # Unknown lengths mean that y is a Series, partitioned like X. An array's chunks may differ.
+        # If y's chunk lengths are unknown, y came from a Series and is assumed to be partitioned
+        # like X. If they are known, y is an array, whose chunks may differ from those of X.
         shares_partitions = lengths is None
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
-            (column,) = lazy_arrays(y=y).values()  # a separate graph avoids computing X
+            # Convert y on its own, so that reading the labels does not compute X as well.
+            (column,) = lazy_arrays(y=y).values()
             results = run([*map(read, delayed_chunks(column)[0].ravel())], is_local=False)
             lengths, labels = zip(*results, strict=True)
             classes = np.unique(np.concatenate(labels))
@@ -369,7 +373,8 @@ class Incremental(ParallelPostFit):
 
 
 def _are_files(X: Any) -> bool:
-    return isinstance(X, str | os.PathLike) and are_table_files(X)  # a list may be documents
+    # Only a single path counts, because a list of strings may be text documents.
+    return isinstance(X, str | os.PathLike) and are_table_files(X)
 
 
 def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
@@ -390,7 +395,7 @@ def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
 
 
 def _dataset_names(X: Any) -> list[str] | None:
-    """Return a dataset's feature names, which its blocks do not carry; None for other input."""
+    """Return the feature names if X is a dataset, and otherwise None."""
     if _are_files(X):
         return None
     rows = open_rows(X)
@@ -398,7 +403,7 @@ def _dataset_names(X: Any) -> list[str] | None:
 
 
 def _default_scoring(model: Any) -> Any:
-    """Return the scoring that is known to equal the model's `score` method, or else None."""
+    """Return a ``scoring`` value equivalent to the model's `score` method, or None if unknown."""
     method = getattr(type(model), "score", None)
     if type(model) is Pipeline:
         return _default_scoring(model.steps[-1][1])
@@ -412,7 +417,10 @@ def _default_scoring(model: Any) -> Any:
 
 
 def _apply(model: Any, method: str, names: Any, empty: Any, X: Any) -> Any:
-    """Call a method on a block; an empty block gives ``empty``, since scikit-learn rejects it."""
+    """Call a method of the model on the block X.
+
+    If X has no rows, return ``empty`` instead, since scikit-learn rejects empty input.
+    """
     return getattr(model, method)(as_standard(X, names)) if X.shape[0] else empty
 
 

@@ -1,1 +1,1 @@
-"""Training without driver-led rounds: with a parameter server, or peer to peer."""
+"""Training in which workers coordinate themselves, through a parameter server or peer to peer."""

@@ -1,13 +1,14 @@
-"""The peers that train a model together, their programs, and the rendezvous that tracks them.
+"""Tracks which processes (*peers*) train a model together, and defines how they communicate.
 
 A *program* is a generator that uses no threads, sockets or clocks. It yields an instruction, such
 as calling another process, and is resumed with the result. Workers run programs in threads, and
 tests run them on a simulated clock. No other program of the same process runs between two yields,
 so programs need no locks.
 
-The *rendezvous* runs on the scheduler, which is the first to learn of dead workers. It numbers the
-peers in the order in which they join, and increments the *epoch* whenever the membership changes.
-It also selects the hosts of the parameter server: two peers for each key range of the parameters.
+The *rendezvous* is the registry of peers. It runs on the scheduler, which is the first to learn of
+dead workers. It numbers the peers in the order in which they join, and increments a version number,
+the *epoch*, whenever the membership changes. It also selects which peers host the parameter server.
+The model's parameters are divided into shards called *key ranges*, and two peers host each shard.
 """
 
 from __future__ import annotations
@@ -26,34 +27,36 @@ from dask_dml.errors import StaleRunError, TransportError
 
 T = TypeVar("T")
 
-RENDEZVOUS = "directory"  # the reserved address of the rendezvous
+RENDEZVOUS = "directory"  # messages to this address go to `Rendezvous`, the registry of peers
 # Timeout after which a request to the rendezvous is sent again, in seconds.
 _RENDEZVOUS_TIMEOUT_S = 2.0
 # Polling interval while waiting for other peers to join, in seconds.
 _JOIN_S = 0.2
-# A peer that does not reply within this many seconds is presumed dead. If it reappears, it was only
-# slow, and the timeout is doubled for all peers, up to the maximum below.
+# A peer that does not reply within `_REPLY_S` seconds is presumed dead. If the peer turns out to be
+# alive but slow, the timeout is doubled for all peers, up to `_MAX_REPLY_S`.
 _REPLY_S = 0.35
 _MAX_REPLY_S = 20.0
-# A fit fails once peers have reached the scheduler, but not each other, for `_BLOCKED_S` seconds in
-# total. The total restarts from 0 after `_BLOCKED_RESET_S` seconds without a connection error.
+# A fit fails if peers can reach the scheduler but cannot connect to each other for a total of
+# `_BLOCKED_S` seconds. The total is reset after `_BLOCKED_RESET_S` seconds without such an error.
 _BLOCKED_S = 8.0
 _BLOCKED_RESET_S = 10.0
-# A peer replies to every request within this many seconds, if only with a "wait" message.
+# Maximum time for which a peer delays its reply, in seconds. If the answer is still not ready, the
+# peer replies with a "wait" message.
 HOLD_S = 0.2
 # Number of unanswered requests after which a peer is reported as unresponsive. One is not enough,
 # since a single message may be lost.
 _TRIES = 2
 
 
-# -- programs -------------------------------------------------------------------------------------
+# -- programs: generators that yield instructions -------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Call:
-    """Instruction to send a message and wait for the reply. Its result is None on timeout.
+    """Instruction to send a message and wait for the reply.
 
-    With a timeout of 0, a short message may be sent as a datagram.
+    The generator that yields this receives the reply, or None on timeout. With a timeout of 0, a
+    short message may be sent as a UDP datagram.
     """
 
     to: str
@@ -63,7 +66,10 @@ class Call:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OnBlock:
-    """Instruction to call a function on a local block. Its result is the return value."""
+    """Instruction to call ``function`` on one of this process's data blocks.
+
+    The generator that yields this receives the function's return value.
+    """
 
     block: int
     function: Callable[[Block], Any]
@@ -71,7 +77,10 @@ class OnBlock:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Until:
-    """Instruction to wait until other programs make a condition true. Gives False on timeout."""
+    """Instruction to wait until ``condition()`` is true.
+
+    The generator that yields this receives True, or False on timeout.
+    """
 
     condition: Callable[[], bool]
     timeout_s: float
@@ -79,14 +88,15 @@ class Until:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Start:
-    """Instruction to start another program in this process without waiting for it."""
+    """Instruction to run another `Program` (a generator) in the background in this process."""
 
     program: Generator[Any, Any, object]
 
 
 Instruction: TypeAlias = Call | OnBlock | Until | Start
 Program: TypeAlias = Generator[Instruction, Any, T]
-# Given a message from another process, creates the program that computes the reply.
+# A request handler. It takes another process's message and returns a generator whose return value
+# is the reply.
 Responder: TypeAlias = Callable[[Message], Program[Message]]
 
 
@@ -95,7 +105,7 @@ Responder: TypeAlias = Callable[[Message], Program[Message]]
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A training process: its number, transport address, blocks and Dask worker."""
+    """One of the processes that train a model together, with the data blocks that it holds."""
 
     number: int
     address: str
@@ -105,26 +115,30 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The membership during one epoch. Peers are listed in the order in which they joined."""
+    """A snapshot of the active peers, listed in the order in which they joined.
+
+    ``epoch`` is the snapshot's version number, which increases whenever the membership changes.
+    """
 
     epoch: int = -1
     peers: tuple[Peer, ...] = ()
-    # Numbers of the peers that host each key range: first the primary, then its replica.
+    # For each shard ("key range") of the parameter server, the numbers of the peers that host it:
+    # first the primary, then the replica.
     hosts: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
     reply_s: float = _REPLY_S  # timeout for requests between peers
 
     def hosts_of(self, key_range: int) -> list[Peer]:
-        """Return the primary of a key range, followed by its replica."""
+        """Return the peers that host a parameter-server shard: the primary, then the replica."""
         hosts = self.hosts.get(key_range, ())
         return [peer for number in hosts for peer in self.peers if peer.number == number]
 
 
 class Rendezvous:
-    """Tracks the peers of a run and hands out the current `View`.
+    """The registry of a fit's peers, which tells each of them who else is active (see `View`).
 
-    A peer that others report as unresponsive is left out of the view until it contacts the
-    rendezvous again. If a new peer joins with blocks that an earlier peer holds, the blocks pass to
-    the new peer. ``now`` returns the current time in seconds.
+    A peer that others report as unresponsive counts as inactive until it contacts this registry
+    again. If a new peer joins with data blocks that an earlier peer holds, the new peer takes them
+    over. ``now`` is a function that returns the current time in seconds.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
@@ -132,7 +146,8 @@ class Rendezvous:
         self._epoch, self._view = 0, dict[str, Any]()
         self._reply_s = _REPLY_S
         self._peers: dict[int, Peer] = {}
-        self._hosts: dict[int, list[int]] = {0: []}  # by key range
+        # For each parameter-server shard, the peer numbers of its primary and its replica.
+        self._hosts: dict[int, list[int]] = {0: []}
         self._silent: set[int] = set()
         self._unreachable: set[int] = set()  # peers to which another peer failed to connect
         self._blocked_s, self._last_error_s = 0.0, -math.inf
@@ -140,7 +155,7 @@ class Rendezvous:
         self._result: Message | None = None
 
     def handle(self, message: Message) -> Message:
-        """Handle a message from a peer, and reply with the current view or the final result."""
+        """Handle a peer's message. Reply with the active peers, or the result if the fit ended."""
         values = message.values
         number = values.get("member", -1)
         if message.kind == "finish" and self._result is None:
@@ -181,12 +196,16 @@ class Rendezvous:
         return number
 
     def _exclude(self, number: int, accused: int, connection_error: str) -> None:
-        """Exclude an unresponsive peer, and fail the fit if connections to it stay blocked."""
+        """Mark the peer ``accused`` as inactive, after peer ``number`` got no reply from it.
+
+        The fit fails if connection errors persist, for example because of a firewall.
+        """
         if accused not in self._peers:
             return
         is_back = accused in self._unreachable - self._silent
         self._silent.add(accused)
-        self._choose_hosts()  # if the peer comes back, its copy of the server state is stale
+        # Replace the peer as a parameter-server host now, since its state will be out of date.
+        self._choose_hosts()
         if not connection_error:
             self._unreachable.discard(accused)
             return
@@ -207,7 +226,10 @@ class Rendezvous:
             self._result = Message("failed", {"reason": reason})
 
     def _choose_hosts(self) -> None:
-        """Replace lost hosts. A replica is promoted to primary and is given a new replica."""
+        """Give every parameter-server shard a primary and a replica among the active peers.
+
+        If a primary is lost, its replica becomes the primary and another peer becomes the replica.
+        """
         present = [number for number in self._peers if number not in self._silent]
         for hosts in self._hosts.values():
             hosts[:] = [number for number in hosts if number in present]
@@ -219,9 +241,9 @@ class Rendezvous:
 
 
 class Registration:
-    """One process's membership in a run: its peer number and its latest view of the peers.
+    """Holds this process's peer number and its latest list of active peers (a `View`).
 
-    ``worker`` is the process's Dask worker address, and ``address`` is its transport address.
+    ``worker`` is the process's Dask worker address, and ``address`` is where peers reach it.
     """
 
     def __init__(self, worker: str, address: str, blocks: tuple[int, ...]) -> None:
@@ -231,16 +253,16 @@ class Registration:
         self.worker, self._address, self.blocks = worker, address, blocks
 
     def join(self) -> Program[None]:
-        """Register with the rendezvous as a new peer."""
+        """Register this process as a new peer with `Rendezvous`, the registry of peers."""
         values = {"worker": self.worker, "address": self._address, "blocks": self.blocks}
         yield from self._ask(Message("join", values))
 
     def wait_for_peers(self, n_blocks: int = 0) -> Program[None]:
-        """Wait until this process is in the view and the peers hold at least ``n_blocks`` blocks.
+        """Wait until this peer is active and all peers together hold at least ``n_blocks`` blocks.
 
-        If another process took over this one's blocks and has since died, this process joins again.
-        Only the peer's main program may call this, because the replies to concurrent joins could
-        arrive out of order.
+        If another process took over this peer's data blocks and then died, this peer joins again.
+        Call this only from the peer's main training loop: if two callers joined concurrently, their
+        replies could arrive out of order.
         """
         while self.result is None:
             peers = self.view.peers
@@ -254,7 +276,10 @@ class Registration:
                 yield from self.renew()
 
     def renew(self, key_range: int = 0) -> Program[None]:
-        """Fetch the current view, making sure that hosts are assigned to ``key_range``."""
+        """Refresh the list of active peers.
+
+        This also has hosts assigned to the parameter-server shard ``key_range``, if it has none.
+        """
         yield from self._ask(Message("view", {"member": self.number, "key_range": key_range}))
 
     def call(
@@ -262,9 +287,9 @@ class Registration:
     ) -> Program[Message | None]:
         """Send a request to another peer, which may delay its reply by up to ``hold_s`` seconds.
 
-        Returns None, after refreshing this process's view, if the peer has a different view or
-        does not reply to any of ``n_tries`` attempts. A peer that does not reply is also reported
-        to the rendezvous, which excludes it.
+        Returns the reply, or None in two cases: the two peers disagree about the current
+        membership, or ``n_tries`` attempts get no reply. In both cases the list of active peers is
+        refreshed. A peer that does not reply is also reported, so that it is marked as inactive.
         """
         reply: Message | None = None
         while reply is None and n_tries:
@@ -279,7 +304,7 @@ class Registration:
         return reply
 
     def finish(self, result: Message) -> Program[None]:
-        """End the run. From then on, the rendezvous replies to every peer with ``result``."""
+        """End the fit. Every peer receives ``result`` the next time it contacts `Rendezvous`."""
         values = {"member": self.number, "result": result.values}
         yield from self._ask(Message("finish", values, result.arrays))
 
@@ -303,20 +328,21 @@ class Registration:
 
 
 class Trainer(Protocol):
-    """A distributed training algorithm. It is a dataclass that is sent to every peer."""
+    """A distributed training algorithm, implemented as a dataclass that is sent to every peer."""
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
-        """Return a peer's request handler and its main program, which returns the result."""
+        """Return a peer's request handler, and a generator that trains and returns the result."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TrainingResult:
-    """The result of training with peers, which is the same for all blocks."""
+    """The outcome of a parameter-server or peer-to-peer fit; every block reports the same one."""
 
-    # - `result.arrays`: `point`, the final parameters, and `objectives`, the objective after each
-    #   pass or round.
-    # - `result.values`: `passes`, the number of passes over the data, and `n_back`, the number of
-    #   steps that were too large and had to be rolled back.
+    # The final message of the fit, which contains:
+    # - `arrays["point"]`: the final parameters.
+    # - `arrays["objectives"]`: the objective after each pass or round.
+    # - `values["passes"]`: the number of passes over the data.
+    # - `values["n_back"]`: the number of steps that were too large and had to be rolled back.
     result: Message
     nbytes: int = 0  # total size of the arrays that the peers sent and received
 
@@ -325,14 +351,14 @@ class TrainingResult:
 
 
 class EpochEndedError(Exception):
-    """Raised when the membership has changed or the fit has finished."""
+    """Raised while waiting for a peer, if the set of peers has changed or the fit has finished."""
 
 
 class Exchange:
     """One peer's endpoint for exchanging arrays in peer-to-peer training.
 
-    - ``point``, shape (d,): the parameters from which this peer resumes in a new epoch. Peers that
-      join later also start from them.
+    - ``point``, shape (d,): the parameters from which this peer resumes after the set of peers has
+      changed. Peers that join later also start from these parameters.
     - ``objectives``: the objective after each pass over the data, as far as this peer knows it.
     """
 
@@ -368,7 +394,7 @@ class Exchange:
                     return
 
     def begin_epoch(self) -> tuple[Peer, ...]:
-        """Switch to the epoch of the latest view, and return its peers."""
+        """Switch to the latest list of active peers and return it; discard published arrays."""
         self._epoch = self._registration.view.epoch
         self._published.clear()
         return self._registration.view.peers

@@ -1,10 +1,10 @@
 """The parameter server, which receives updates from peers and assigns them their next task.
 
-Each key range of the parameters is hosted by two peers. The *primary* applies each update to its
-state and forwards it to the *replica*, which takes over if the primary dies. Replication is
-asynchronous, but the primary may only be a bounded number of updates ahead. If those updates are
-lost, the replica requests them again and the peers recompute them. A result is only final once both
-hosts have it.
+The parameters are divided into shards called *key ranges*, and two peers host each shard. The
+*primary* applies each update to its state and forwards it to the *replica*, which takes over if the
+primary dies. Replication is asynchronous, but the primary may only be a bounded number of updates
+ahead. If the primary dies with updates that it has not forwarded, the replica asks the peers to
+recompute them. A result is only final once both hosts have it.
 
 Both hosts apply the same updates in the same order, so their states are bit-for-bit identical. A
 replica that is new or has missed an update receives a snapshot of the whole state.
@@ -34,12 +34,12 @@ _WAIT = Message("wait")
 
 
 class ServerState(ABC):
-    """The state of a parameter server, which decides which block each peer reports on next.
+    """The state of a parameter server, which decides which data block each peer evaluates next.
 
-    A *report* is an update with the result of evaluating one block. The state is deterministic: the
-    same updates in the same order give identical results.
+    After evaluating a block, a peer sends the result in an update called a *report*. The state is
+    deterministic: the same updates in the same order give identical results.
 
-    - ``staleness``: how many more reports a block may have than the block with the fewest, or None
+    - ``staleness``: how many evaluations a block may be ahead of the least-evaluated block, or None
       for no limit.
     """
 
@@ -47,8 +47,8 @@ class ServerState(ABC):
 
     def __init__(self, n_blocks: int, staleness: int | None = None) -> None:
         self._staleness = staleness
-        self._owners = np.full(n_blocks, -1)  # number of the peer that holds each block
-        self._numbers = np.zeros(n_blocks, int)  # number of reports received for each block
+        self._owners = np.full(n_blocks, -1)  # for each block, the ID of the peer that holds it
+        self._numbers = np.zeros(n_blocks, int)  # how many times each block has been evaluated
 
     def update(self, message: Message) -> bool:
         """Apply an update. Return False if it is a duplicate or its sender has been replaced."""
@@ -72,7 +72,10 @@ class ServerState(ABC):
         return self._next_task(peer) if peer in self._owners else Message("unknown")
 
     def _choose(self, peer: int) -> tuple[int, bool]:
-        """Return a peer's next block, and whether the staleness bound allows it to start now."""
+        """Return the block that a peer should evaluate next, and whether it may start now.
+
+        The peer must wait if that block is too far ahead of the least-evaluated block.
+        """
         own = np.flatnonzero(self._owners == peer)
         block = int(own[np.argmin(self._numbers[own])])
         ahead = self._numbers[block] - self._numbers.min()
@@ -80,7 +83,7 @@ class ServerState(ABC):
 
     @abstractmethod
     def _take_report(self, message: Message) -> bool:
-        """Apply a block's report. Return False if it is out of sequence."""
+        """Apply the result of evaluating one block. Return False if it arrived out of sequence."""
 
     @abstractmethod
     def _next_task(self, peer: int) -> Message:
@@ -108,7 +111,7 @@ class ServerState(ABC):
 
 
 class ServerHost:
-    """A peer's copy of the parameter server for one key range, as primary or as replica.
+    """Hosts one shard (``key_range``) of the parameter server, as its primary or its replica.
 
     - ``state``: the initial state, which must be identical in all processes.
     """
@@ -136,7 +139,8 @@ class ServerHost:
             self._n_updates += 1
             self._unconfirmed.append(message)
             if self._n_updates % _MAX_REPLICA_LAG == 0:
-                # Another host may have finished the run and died before notifying this one.
+                # Refresh the membership now and then, because another host may have finished the
+                # fit and died before notifying this one.
                 yield from registration.renew()
         if not (yield from self._replicate()):
             return _MOVED
@@ -146,10 +150,11 @@ class ServerHost:
         peer = message.values["member"]
         is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
         if not is_ready or self.state.result is not None:
-            # A result that appeared during the wait is not replicated yet. The requesting peer may
-            # be this host, which would exit on receiving the result, so the peer is told to retry.
+            # If the fit finished during the wait, the replica does not have the result yet. We tell
+            # the requesting peer to retry instead of sending it the result: that peer may be this
+            # very process, which would then exit before replicating.
             if peer == registration.number:
-                # This process may have been excluded, which only the rendezvous can tell it.
+                # This process may have been marked as inactive, and can only find out by asking.
                 yield from registration.renew()
             return _WAIT
         return self.state.answer(message)
@@ -157,7 +162,7 @@ class ServerHost:
     @property
     def _is_primary(self) -> bool:
         first = [host.number for host in self._hosts[:1]]
-        # The view is frozen once the run has finished, so it may list peers that have exited.
+        # The list of hosts is not updated after the fit ends, so it may name peers that exited.
         return self._registration.result is None and first == [self._registration.number]
 
     @property
@@ -167,7 +172,7 @@ class ServerHost:
     def _replicate(self) -> Program[bool]:
         """Forward pending updates to the replica, and wait if it has fallen too far behind.
 
-        Once there is a result, this waits until the replica has all updates. Returns False if this
+        If the fit has finished, this waits until the replica has all updates. Returns False if this
         host is not the primary.
         """
         registration = self._registration
@@ -230,7 +235,7 @@ class ServerHost:
 
 
 class ServerClient:
-    """A peer's client for one key range, which routes messages to the current primary."""
+    """Sends a peer's messages to whichever host is the primary of a parameter-server shard."""
 
     def __init__(self, registration: Registration, key_range: int = 0) -> None:
         self._registration = registration
@@ -242,8 +247,9 @@ class ServerClient:
         """Send a message to the server, retrying until it replies.
 
         An update may be delivered several times, but the server applies it only once. If the server
-        does not know this peer, for example after losing its state, the peer announces its blocks
-        instead. The reply to any message may therefore be the peer's next task.
+        does not know this peer, for example after losing its state, the message is replaced by one
+        that lists the peer's blocks. The server answers that with the peer's next task, so callers
+        must be ready to receive a task in reply to any message.
         """
         registration = self._registration
         while registration.result is None:

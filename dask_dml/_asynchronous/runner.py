@@ -1,7 +1,8 @@
-"""Runs the programs of training peers, either on Dask workers or in threads of this process.
+"""Runs the peers of a fit, either on Dask workers or in threads of this process.
 
-Each peer is a task that holds some blocks and lives for the whole fit. The task's thread runs the
-peer's main program, and the transport's threads run the programs that handle incoming requests.
+Each peer is a task that holds some data blocks and lives for the whole fit. Its logic is written
+as generators, called *programs*; see `membership`. The task's thread runs the training loop, and
+the transport's threads run the handlers of incoming requests.
 """
 
 from __future__ import annotations
@@ -42,13 +43,14 @@ T = TypeVar("T")
 # Interval at which a peer checks whether its fit is still running, in seconds.
 _CHECK_S = 2.0
 
-# Sends a message to the rendezvous and returns the reply, or None on timeout.
+# A function that sends a message to `Rendezvous`, the registry of peers. It returns the reply, or
+# None on timeout.
 AskRendezvous: TypeAlias = Callable[[Message, float], Message | None]
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterNetwork:
-    """Connects peers on Dask workers. The scheduler's fault monitor hosts the rendezvous."""
+    """Connects peers on Dask workers to each other and to the peer registry on the scheduler."""
 
     run: str
     phase: int  # distinguishes several fits within one run
@@ -57,8 +59,9 @@ class ClusterNetwork:
     key: bytes = field(repr=False)  # the fit's secret key, used to authenticate messages
 
     def connect(self, handler: Handler) -> tuple[Transport, AskRendezvous]:
-        """Connect the peer in the calling thread to the other peers and to the rendezvous."""
-        # Seceding frees the worker's task slot, for example to host the peer of a lost worker.
+        """Open a transport for the calling peer; also return a function to query `Rendezvous`."""
+        # Seceding frees a thread of the worker's pool for other tasks, such as a peer that has to
+        # be restarted here after its own worker died.
         secede()
         worker = get_worker()
         host, security = get_address_host(worker.address), worker.security
@@ -86,7 +89,8 @@ class LocalNetwork:
 
     def __init__(self) -> None:
         self._rendezvous, self._lock = Rendezvous(), threading.Lock()
-        self._handlers: dict[str, Handler] = {RENDEZVOUS: self._ask_rendezvous}  # by address
+        # Maps each address to the function that handles the messages sent to it.
+        self._handlers: dict[str, Handler] = {RENDEZVOUS: self._ask_rendezvous}
 
     def _ask_rendezvous(self, message: Message) -> Message:
         with self._lock:
@@ -118,7 +122,10 @@ Network: TypeAlias = ClusterNetwork | LocalNetwork
 
 
 class PeerRunner:
-    """Runs the programs of one peer. A lock ensures that only one of them advances at a time."""
+    """Drives the generators of one peer: its training loop and its request handlers.
+
+    A lock ensures that only one generator advances at a time.
+    """
 
     def __init__(self, blocks: Mapping[int, Block], network: Network, worker: str) -> None:
         self._blocks = blocks
@@ -149,9 +156,10 @@ class PeerRunner:
         )
 
     def _run_secondary(self, program: Program[Any]) -> Any:
-        """Run a request handler or background program. If the fit has ended, return "moved".
+        """Run a request handler or background generator, and return its result.
 
-        The error is not raised here, because the peer's main program detects the end by itself.
+        If the fit has ended or failed, this returns a "moved" message instead of raising an error,
+        because the peer's training loop will notice the end by itself.
         """
         try:
             return self._run(program)
@@ -214,7 +222,7 @@ class PeerRunner:
 
 @dataclass(frozen=True, slots=True)
 class TrainingQuery(Query[TrainingResult]):
-    """A query that runs each shard as a peer until training has finished."""
+    """Turns each shard (a group of data blocks) into a peer that trains until the fit ends."""
 
     trainer: Trainer
     network: Network
@@ -225,7 +233,7 @@ class TrainingQuery(Query[TrainingResult]):
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[TrainingResult]:
-        """Run this shard as a peer, and return the result of the training."""
+        """Train on ``blocks`` as one of the peers, and return the result of the training."""
         own = {block.number: block for block in blocks}
         process = PeerRunner(own, self.network, worker)
         # A step that is too large may overflow before it is rolled back, which is harmless.
@@ -240,6 +248,6 @@ class TrainingQuery(Query[TrainingResult]):
 def train_peers(
     executor: Executor, trainer: Trainer, transport: str
 ) -> RoundResult[TrainingResult]:
-    """Run one peer for each of the executor's shards, until training has finished."""
+    """Start one peer per shard (group of data blocks), and wait until training has finished."""
     with executor.open_network(transport) as network:
         return executor.ask(TrainingQuery(trainer, network or LocalNetwork()))

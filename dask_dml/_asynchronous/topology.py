@@ -26,7 +26,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 
 _ALL_TRANSPORTS = ("tcp", "udp", "mq")
-# The supported consistency models of each topology, and the supported transports of each model.
+# The supported combinations, as {topology: {consistency model: transports}}.
 _ALLOWED = {
     "master-worker": {"sync": ("tcp",), "bounded": _ALL_TRANSPORTS, "async": _ALL_TRANSPORTS},
     "peer-to-peer": {"sync": ("tcp", "mq")},
@@ -88,7 +88,7 @@ class TrainingPlan:
 
     @property
     def name(self) -> str:
-        """A short description of the plan, for messages."""
+        """A short description of these settings, for use in error and log messages."""
         if self.is_trimmed:
             return self.aggregation
         return f"{self.consistency} {self.topology}" if self.has_server else self.topology
@@ -128,14 +128,15 @@ def _check_option(name: str, value: str | None, allowed: Any, given: str = "") -
 
 # -- peers --------------------------------------------------------------------------------------
 
-# Above this contraction factor, disagreement between peers shrinks by less than 10 % per round, so
-# they need hundreds of rounds to agree.
+# The contraction factor is the fraction of the difference between peers' values that remains after
+# one round of averaging. Above this value we warn, since peers need hundreds of rounds to agree.
 _SLOW_CONTRACTION = 0.9
 # Tolerance on row sums, column sums and the contraction factor, to allow for float32 rounding.
 _TOLERANCE = 1e-6
 # Number of Sinkhorn iterations, which normalise rows and columns in turn so that both sum to 1.
 _SWEEPS = 50
-# Gradient tracking needs the disagreement between peers to shrink by this factor at every step.
+# Gradient tracking requires that averaging leaves at most this fraction of the difference between
+# the peers' values at each step.
 _REQUIRED_CONTRACTION = 0.55
 
 
@@ -190,7 +191,10 @@ def check_mixing(mixing: Any, rule: str) -> str | Array | None:
 
 
 def contraction(weights: Array) -> float:
-    """Return the second largest eigenvalue modulus: the factor by which disagreement shrinks."""
+    """Return the fraction of the peers' disagreement that remains after one round of averaging.
+
+    This is the second largest absolute eigenvalue of the mixing matrix ``weights``.
+    """
     return float(abs(np.linalg.eigvals(weights - 1.0 / len(weights))).max())
 
 
@@ -206,7 +210,7 @@ def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
         return mixing
     distance = np.subtract.outer(np.arange(n_peers), np.arange(n_peers)) % n_peers
     distance = np.minimum(distance, n_peers - distance)
-    # d & (d - 1) is 0 exactly if d is a power of two, or 0, which is the peer itself.
+    # `d & (d - 1) == 0` holds if d is a power of two or zero. Distance zero is the peer itself.
     is_linked = distance <= 1 if isinstance(mixing, str) else distance & (distance - 1) == 0
     # Every peer has the same number of neighbours, so the Metropolis-Hastings weights are uniform.
     weights: Array = is_linked / is_linked.sum(axis=1, keepdims=True)
@@ -214,13 +218,16 @@ def mixing_weights(mixing: str | Array | None, n_peers: int) -> Array:
 
 
 def diameter(weights: Array) -> int:
-    """Return the graph's diameter, at least 1: the rounds needed for a value to reach all peers."""
+    """Return how many rounds (at least 1) a value needs to reach all peers: the graph diameter."""
     links = csgraph.shortest_path(weights > 0.0, directed=False, unweighted=True)
     return max(int(links.max()), 1)
 
 
 def count_mixings(weights: Array) -> int:
-    """Return how many rounds of averaging shrink disagreement by `_REQUIRED_CONTRACTION`."""
+    """Return how many averaging rounds cut the peers' disagreement to the required fraction.
+
+    That fraction is `_REQUIRED_CONTRACTION`.
+    """
     factor = contraction(weights)
     return (
         1
@@ -244,10 +251,13 @@ def check_groups(groups: Sequence[Sequence[str]], workers: Sequence[str]) -> Non
 def arrange_groups(
     peers: Sequence[Peer], groups: str | Sequence[Sequence[str]] | None
 ) -> list[list[Peer]]:
-    """Split peers into groups, each with its leader first. See `PeerFit` for ``groups``.
+    """Split peers into the groups of the hybrid topology; the first peer of a group is its leader.
 
-    Peers are ordered by their blocks, so the order does not change when a peer is replaced. Workers
-    that ``groups`` does not list, for example because they started later, are grouped by host.
+    ``groups`` lists the worker addresses in each group. None puts each peer in its own group, and
+    "hosts" makes one group per host. Workers missing from the lists, for example because they
+    started later, are also grouped by host.
+
+    Peers are sorted by their lowest block number, so replacing a peer does not change the order.
     """
     arranged: dict[object, list[Peer]] = {}
     for peer in sorted(peers, key=lambda peer: min(peer.blocks)):

@@ -50,7 +50,7 @@ def takes_lazy_data(value: Any) -> bool:
 def to_memory(*given: Any) -> list[Any]:
     """Compute lazy values together into pandas, NumPy or SciPy objects; pass others through.
 
-    A dataset is replaced by its features, as a DataFrame if they are dense and have names.
+    A `Dataset` becomes its feature matrix, which is a DataFrame if it is dense with named columns.
     """
     opened = [_open(values) for values in given]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
@@ -70,7 +70,11 @@ def to_memory(*given: Any) -> list[Any]:
 
 
 def as_standard(X: Any, names: Any = None) -> Any:
-    """Convert a `CategoricalBlock` to CSR, and a dense array to a DataFrame if it has names."""
+    """Convert X to a type that other libraries accept.
+
+    A `CategoricalBlock` becomes a CSR matrix. A dense array becomes a DataFrame if column ``names``
+    are given.
+    """
     if isinstance(X, CategoricalBlock):
         return X.to_csr()
     is_named = names is not None and isinstance(X, np.ndarray)

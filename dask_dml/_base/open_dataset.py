@@ -65,15 +65,16 @@ def open_dataset(
         their number is reported in the log and in ``alignment``.
         "rows": the parties hold different rows with the same columns, which are matched by name.
     owners : sequence of str, optional
-        Names of the parties, in the same order as the stores. Naming a party pins its data to its
-        own workers. These are the workers with a Dask resource of that name or, failing that, the
-        workers whose name equals it or starts with it followed by ``-``, ``_``, ``.`` or ``/``.
-        Without a client, this process reads all the data. By default, parties are named after
-        their stores and are not pinned.
+        Names of the parties, in the same order as the stores. A named party is *pinned*: only its
+        own workers read its data. Its workers are those with a Dask resource named after the party.
+        If there are none, workers are matched by name: party "bank" gets the worker "bank" and
+        those whose names start with "bank-", "bank_", "bank." or "bank/". Without a client, this
+        process reads all the data. By default, parties are named after their stores and are not
+        pinned.
     key : bytes or str, optional
         A secret of 1 to 64 bytes shared by the parties. If given, ids are compared as keyed hashes.
-        A pinned party's workers compute the hashes, so its raw ids never leave them. Only used with
-        ``join="id"``.
+        If ``owners`` is given too, each party's own workers compute the hashes, so raw ids never
+        leave them. Only used with ``join="id"``.
     target : str, optional
         The party whose target is used. Defaults to the first party that has one; the parties must
         agree on the targets of their common ids. Only used with ``join="id"``.

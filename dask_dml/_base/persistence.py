@@ -1,9 +1,11 @@
-"""Saves and loads models as arrays plus JSON, either whole or as one slice per party.
+"""Saves and loads models as arrays plus JSON.
 
-Every estimator that can be saved has a *state*: a dict that `_state` returns and `_restore` takes,
-and that `_utils.serialization` encodes. A `Storable` estimator declares which fitted attributes go
-into it, while the state of a transformer is all of its attributes. Nothing is pickled, and
-`load_model` only instantiates the classes that `_get_class` allows, whatever the store contains.
+A federated model can also be saved as one *slice* per party, with only that party's coefficients.
+
+Every estimator that can be saved has a *state*, a dict returned by `_state` and read back by
+`_restore`. `_utils.serialization` encodes this dict. A `Storable` estimator declares which fitted
+attributes go into its state; a transformer's state is all of its attributes. Nothing is pickled,
+and `load_model` only instantiates the classes that `_get_class` allows, whatever the store holds.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ _PARTS = {
     "FunctionTransformer": "sklearn.preprocessing",
     "MissingIndicator": "sklearn.impute",
 }
-# Transformers may also contain these classes. Each maps to its module and to a function that
-# extracts the constructor arguments from an instance.
+# Other third-party classes that a saved transformer may contain, as {class name: (module, function
+# that returns an instance's constructor arguments)}.
 _OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
     "BSpline": (
         "scipy.interpolate",
@@ -58,9 +60,9 @@ _OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
 # Arrays with fewer elements than this are stored in the JSON. Each Zarr array costs two files, and
 # a transformer may have a small array for every column.
 _INLINE_BELOW = 1_000
-# Every party's slice has these entries of a model's state, plus its own coefficients and feature
-# names. Only the party with the target gets the other entries. Even the parameters are withheld,
-# because `class_weight`, for example, reveals the classes.
+# When a federated model is saved per party, every party gets these entries of the model's state,
+# plus its own coefficients and feature names. All other entries go only to the party that holds the
+# target. That includes the hyperparameters, since `class_weight`, for example, reveals the classes.
 _SHARED = ("estimator", "environment", "n_features", "ownership")
 
 
@@ -71,7 +73,7 @@ class Ownership:
     fit: str  # unique ID of the fit
     # The half-open column range (start, stop) of each party, in column order.
     columns: Mapping[str, tuple[int, int]]
-    # The party that holds the target. Its slice includes the intercept, classes and parameters.
+    # The party that holds the target. Only it receives the intercept, classes and hyperparameters.
     target: str
 
     def describe(self, owner: str) -> str:
@@ -142,7 +144,7 @@ def _write(
 
 
 def _encode_model(model: Any) -> Encoded:
-    """Encode a fitted estimator or pipeline. The arrays of a step go into a numbered folder."""
+    """Encode a fitted estimator or pipeline. Arrays of pipeline step i get the name prefix "i/"."""
     if not isinstance(model, Pipeline):
         return encode(_describe(model), get_object_state, _INLINE_BELOW)
     steps, arrays = [], dict[str, Any]()
@@ -154,7 +156,7 @@ def _encode_model(model: Any) -> Encoded:
 
 
 def _describe(model: Any) -> dict[str, Any]:
-    """Return the state of a fitted estimator, along with its class name and environment."""
+    """Return a dict of all that is saved: the class name, attributes and library versions."""
     if not isinstance(model, Storable | SavedWhole):
         raise _cannot_save(model)
     check_is_fitted(model)
@@ -167,7 +169,7 @@ def _describe(model: Any) -> dict[str, Any]:
 
 
 def get_object_state(value: Any) -> dict[str, Any] | None:
-    """Return the state of an object inside a model, or None if `load_model` could not create it."""
+    """Return the attributes to save for an object nested in a model, or None if unsupported."""
     if isinstance(value, BaseEstimator):
         return _get_estimator_state(value)
     if (name := type(value).__name__) in _OBJECTS:
@@ -181,10 +183,12 @@ def _get_estimator_state(estimator: Any) -> dict[str, Any]:
     except LookupError:
         raise _cannot_save(estimator) from None
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
-        return {"parameters": estimator._plain_params()}  # an unfitted part of a transformer
+        # This estimator is nested in a transformer and is not fitted, so it has only parameters.
+        return {"parameters": estimator._plain_params()}
     if isinstance(estimator, Storable | SavedWhole):
         return estimator._state()
-    # A scikit-learn transformer inside one of ours is loaded as our subclass of the same name.
+    # A scikit-learn transformer nested in one of ours can be saved if we have a subclass with the
+    # same name. It will be loaded as that subclass.
     if issubclass(known, type(estimator)) and not issubclass(known, Storable):
         return dict(vars(estimator))
     raise _cannot_save(estimator)
@@ -209,7 +213,8 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
     Parameters
     ----------
     store : str, Path or zarr store, or a list of them
-        To reassemble a federated model, pass a list with the slices of all parties, in any order.
+        To reassemble a federated model that was saved in one slice per party, pass a list with the
+        stores of all slices, in any order.
     storage_options : dict, optional
         Filesystem options for a URL, such as credentials; see `write_dataset`. With a list, they
         apply to every store that is a URL.
@@ -282,7 +287,8 @@ def _from_description(model: dict[str, Any]) -> Any:
 
 def _build_estimator(cls: Any, /, **state: Any) -> Any:
     if issubclass(cls, Storable):
-        # A slice has no parameters unless it belongs to the party that holds the target.
+        # If the model was saved per party, "parameters" is None except for the party that holds
+        # the target.
         estimator = cls(**(state["parameters"] or {}))
         if "n_features" in state:
             estimator._restore(state)
@@ -305,7 +311,7 @@ def _get_class(name: str) -> Callable[..., Any]:
 
 
 def _get_estimator_class(name: str) -> Any:
-    """Look up a class by name among this package's public estimators and `_PARTS`."""
+    """Look up a class by name among our public estimators and the scikit-learn ones in `_PARTS`."""
     if name in _PARTS:
         return getattr(import_module(_PARTS[name]), name)
     for package in _PACKAGES:
@@ -320,10 +326,10 @@ def _get_estimator_class(name: str) -> Any:
 
 
 def _slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Return the part of a model's description that belongs to one party.
+    """Return the part (*slice*) of a model that one party may save; ``model`` is from `_describe`.
 
-    A slice contains the party's coefficients and feature names. Everything else, such as the
-    intercept, is None except in the slice of the party that holds the target.
+    A slice contains the party's coefficients and feature names. Other entries, such as the
+    intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
     """
     ownership = model["ownership"]
     owners = {} if ownership is None else ownership.columns
@@ -345,7 +351,7 @@ def _slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
 
 
 def _join_slices(slices: Sequence[tuple[str, Encoded]]) -> dict[str, Any]:
-    """Reassemble a model from all of its slices, given as (store, content) pairs in any order."""
+    """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
     by_party: dict[str, tuple[str, dict[str, Any]]] = {}
     ownership: Ownership | None = None
     for url, encoded in slices:
@@ -409,14 +415,14 @@ class SavedWhole:
 class Storable(BaseEstimator):
     """Base class for estimators that can be saved to a Zarr store.
 
-    A subclass lists its fitted arrays in ``_fitted`` and its other fitted numbers, which may be
-    nan, in ``_fitted_numbers``. Both use the attribute names without the trailing underscore.
+    A subclass lists its fitted array attributes in ``_fitted``, and its fitted scalar attributes,
+    which may be NaN, in ``_fitted_numbers``. Names are given without the trailing underscore.
     """
 
     _fitted: tuple[str, ...] = ("coef", "intercept")
     _fitted_numbers: tuple[str, ...] = ("gap", "n_iter", "n_passes")
-    # `_ownership` is set if the features were split between parties. `_slice_owner` is set if only
-    # one party's slice was loaded.
+    # `_ownership` is set if the features were split between parties. If only one party's share of
+    # the coefficients was loaded, `_slice_owner` is that party's name.
     _ownership: Ownership | None = None
     _slice_owner: str | None = None
 
@@ -430,7 +436,8 @@ class Storable(BaseEstimator):
                     f"{type(self).__name__}.{name} is not kept in a saved model, and this one was "
                     "loaded: read it before you save the model, or fit again"
                 )
-            return super().__getattribute__(name)  # raises the usual or the property's error
+            # Repeat the lookup to raise the standard AttributeError, or the one from a property.
+            return super().__getattribute__(name)
 
     @property
     def owner_columns_(self) -> dict[str, tuple[int, int]]:
@@ -469,14 +476,15 @@ class Storable(BaseEstimator):
         _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:
-        """Return what is saved, under the keys that `docs/other-languages.md` documents."""
+        """Return the dict of values to save. Its keys are listed in `docs/other-languages.md`."""
         self._check_whole("be saved again")
         names, classes = getattr(self, "feature_names_in_", None), getattr(self, "classes_", None)
         if classes is not None:
             dtype = "object" if classes.dtype.kind in "OT" else classes.dtype.str
             classes = {"dtype": dtype, "values": _as_plain(classes.tolist())}
         idle = {name: _as_plain(getattr(self, name)) for name in sorted(names_without_effect(self))}
-        # Parameters that have no effect are saved too, except for objects such as a RandomState.
+        # Parameters that do not affect the fit are saved only if they are plain scalars or None. A
+        # RandomState, for example, is left out.
         idle = {name: v for name, v in idle.items() if isinstance(v, str | int | float | None)}
         return {
             "parameters": self._plain_params() | idle,
@@ -490,7 +498,7 @@ class Storable(BaseEstimator):
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        """Set the fitted attributes from the output of `_state`. A slice may lack some of them."""
+        """Set the fitted attributes from the output of `_state`, skipping those that are None."""
         for name in (*self._fitted, *self._fitted_numbers):
             if (value := state[name]) is not None:
                 is_array = isinstance(value, np.ndarray | list)
@@ -506,7 +514,7 @@ class Storable(BaseEstimator):
             self.n_features_in_ = stop - start
 
     def _check_whole(self, action: str) -> None:
-        """Raise an error if the model is not fitted, or is only one party's slice."""
+        """Raise an error if the model is unfitted, or holds only one party's coefficients."""
         check_is_fitted(self)
         if self._ownership is not None and self._slice_owner is not None:
             raise IncompatibleError(
@@ -517,16 +525,16 @@ class Storable(BaseEstimator):
             )
 
     def _plain_params(self) -> dict[str, Any]:
-        """Return the parameters that affect the result; see `_as_plain`."""
+        """Return the hyperparameters that affect the fit, converted to built-in Python types."""
         ignored = {"runtime", "checkpoint", "callbacks"} | names_without_effect(self)
         parameters = self.get_params(deep=False)
         return {name: _as_plain(v) for name, v in parameters.items() if name not in ignored}
 
 
 def _as_plain(value: Any) -> Any:
-    """Convert NumPy values to Python's, tuples to lists, and sort dicts.
+    """Normalise a value: NumPy types become Python types, tuples become lists, dicts are sorted.
 
-    Equal parameters must be stored identically, because checkpoints use them to identify their fit.
+    A checkpoint identifies its fit by the parameters, so equal values must be stored identically.
     """
     if isinstance(value, np.ndarray | np.generic):
         return value.tolist()

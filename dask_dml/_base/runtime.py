@@ -48,20 +48,22 @@ class Runtime:
         "hybrid", each group of workers sums its gradients, and the groups act as peers.
     consistency : {"sync", "bounded", "async"}
         "sync": all workers finish a round before the next one starts. "async": workers never wait,
-        and a parameter server hosted on two of them applies each block's gradient as it arrives.
-        "bounded": like "async", but no block may get more than `staleness` gradients ahead.
+        and a parameter server (hosted on two workers) applies each block's gradient as it arrives.
+        "bounded": like "async", but no block may get more than `staleness` gradient evaluations
+        ahead of the slowest block.
     transport : {"tcp", "udp", "mq"}
         How processes communicate in an asynchronous or peer-to-peer fit. With "mq" (NATS), they all
         connect to a broker, so none of them needs an open port. "udp" is for `SGDClassifier` and
         `SGDRegressor`, which tolerate lost datagrams.
     staleness : int, optional
-        The bound for ``consistency="bounded"``; at least 1.
+        With ``consistency="bounded"``, how many gradient evaluations a block may be ahead of the
+        slowest block. Must be at least 1.
     rule : {"tracking", "d-psgd", "plain"}
         The update rule of the peers. Only "tracking" (gradient tracking) reaches the optimum when
         the data is not identically distributed across workers.
     mixing : None, "metropolis" or array-like of shape (n_peers, n_peers), optional
-        The mixing matrix, with which peers average the values they receive. By default each peer
-        has a few neighbours, at distances 1, 2, 4, and so on.
+        The mixing matrix: the weights with which each peer averages its neighbours' values. By
+        default, peers form a ring, and each is linked to those at distances 1, 2, 4, and so on.
     groups : list of lists of str, optional
         The workers in each group of the "hybrid" topology. By default, each host forms a group.
     compression : {None, "int8"}
@@ -70,7 +72,7 @@ class Runtime:
     aggregation : {"sum", "trimmed-mean"}
         "sum" adds the gradients of all samples. "trimmed-mean" is a robust estimate of that sum,
         which tolerates corrupt gradients from up to a quarter of the samples. It requires shuffled
-        data, and cannot bound the optimality gap.
+        data, and gives no bound on the distance from the optimum.
     journal : str or Path, optional
         A file that records the order in which gradients arrive. If it already exists, the fit
         replays that order and gives a bit-for-bit identical result on any number of workers. Only
@@ -143,7 +145,10 @@ class Runtime:
     def executor(
         self, source: Source, run_id: str, expected_rounds: int = USUAL_ROUNDS
     ) -> Executor:
-        """Create an executor for a source. ``expected_rounds`` estimates the length of the fit."""
+        """Create the executor that runs a fit on ``source``, in this process or on the cluster.
+
+        ``expected_rounds`` is an estimate of how many rounds the fit will take.
+        """
         client = self._client()
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         if is_in_task() and (isinstance(client, Client) or is_on_cluster):
@@ -168,14 +173,17 @@ class Runtime:
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str
     ) -> tuple[Source, str]:
-        """Decide whether to merge a source's column blocks; return the source and the reason.
+        """Decide whether to merge data that is chunked by columns into blocks of complete rows.
 
-        - ``needs_rows``: the name of a method that needs all features of a sample on one worker.
-        - ``stays_for``: the name of a method that the user requested and that works on separate
-          column blocks.
+        Returns the source, merged or not, and a short explanation of the decision.
 
-        Each is "" if there is no such method. Raises `IncompatibleError` if whole rows are needed,
-        but the columns belong to different parties or the rows are too large.
+        - ``needs_rows``: the name of the solver or method if it needs all features of a sample on
+          one worker, otherwise "".
+        - ``stays_for``: the name of the solver or method if the user chose one that works on
+          separate column chunks, otherwise "". If it is given, the chunks are not merged.
+
+        Raises `IncompatibleError` if complete rows are needed, but the columns belong to different
+        parties or the rows are too large.
         """
         columns = source.columns
         owners = ", ".join(map(repr, filter(None, columns.all_parties)))
@@ -205,8 +213,8 @@ class Runtime:
     def site(self, owners: Sequence[Party]) -> PartyReader:
         """Return a reader for the data of these parties.
 
-        If a party is pinned and there is a cluster, reading happens on the parties' own workers.
-        Otherwise, it happens in this process.
+        If any party restricts its data to its own workers (``is_pinned``) and there is a cluster,
+        each party's workers do the reading. Otherwise, this process reads the data.
         """
         # Imported lazily: workers import this module, and the storage code is slow to import.
         from dask_dml._data.parties.join import PartyReader

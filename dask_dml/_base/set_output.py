@@ -66,8 +66,8 @@ def names_out(transformer: Any) -> pd.Index[Any]:
 def in_container(output: Any, X: Any, transformer: Any) -> Any:
     """Wrap ``output`` in the container set with `set_output`, or else in the same type as X.
 
-    In two cases, the output becomes a DataFrame only if `set_output` requests one: if it is sparse
-    or categorical, and if X is None, as it is for vectorized documents.
+    Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
+    same applies if X is None, which means that the input was a list of documents.
     """
     if is_dask_frame(output):
         return output

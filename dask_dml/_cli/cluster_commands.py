@@ -53,7 +53,7 @@ _FOLLOW_S = 0.5
 _TRIAL = "{:<6}{:<32}{:>8}{:>6}  {}"
 _EVENT = "{:<8}  {:<18} {:<27} {:>6} {:>6}  {}"
 
-# A check returns what it found and a remedy. The remedy is empty if there is no problem.
+# The result of one `doctor` check: what it observed, and a remedy ("" if there is no problem).
 Finding: TypeAlias = tuple[str, str]
 
 
@@ -170,8 +170,8 @@ def _check_clocks(client: Client) -> Finding:
     times = _on_all(client, time.time)
     ended_s = time.time()
     for worker, at in times.items():
-        # Each worker read its clock between `started_s` and `ended_s`, so its skew is at least the
-        # distance of its reading from that interval.
+        # The worker read its clock while ours was between `started_s` and `ended_s`. If the reading
+        # lies outside that interval, the clock is off by at least the excess.
         skew_s = max(started_s - at, at - ended_s) if isinstance(at, float) else 0.0
         if skew_s > _MAX_CLOCK_SKEW_S:
             remedy = "run a time service such as chrony on each machine"
@@ -190,7 +190,8 @@ def _check_memory(client: Client) -> Finding:
                 f"{worker} has no memory limit, so the operating system may kill it",
                 "start workers with --memory-limit",
             )
-        if by_host[host] > 1.05 * machines[worker]:
+        # A worker that has just joined, or whose reply was an error, has no known machine size.
+        if isinstance(machines.get(worker), int) and by_host[host] > 1.05 * machines[worker]:
             return (
                 f"workers on {host} may use more than its {format_bytes(machines[worker])}",
                 "lower --memory-limit, or start fewer workers there",
@@ -269,10 +270,12 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
 def chaos_command(seeds: range, kinds: tuple[str, ...], seconds: float, store: str | None) -> None:
     """Fit a model while workers are killed, stopped and slowed down.
 
-    Injects faults into the cluster at --scheduler, which affects all its users, or into new workers
-    on this machine (three by default). Fits once without faults, then repeatedly during the fault
-    schedule of each seed. Prints one row per schedule, or one object per line with --json. The exit
-    status is 1 if a fit fails or is not bit-for-bit identical to the fault-free fit.
+    Faults are injected into the cluster at --scheduler, and affect everyone who uses that cluster.
+    Without --scheduler, new workers are started on this machine (three by default).
+
+    The model is first fitted without faults. Each seed then generates a schedule of faults, during
+    which the model is refitted repeatedly. Prints one row per seed, or one object per line with
+    --json. The exit status is 1 if a fit fails or is not bit-for-bit identical to the first fit.
     """
     client: Any = use_cluster(default_workers=3)
     with TemporaryDirectory("-dml-chaos") as folder:
@@ -333,7 +336,8 @@ def faults_command(scheduler: str, follow: bool) -> None:
 def _read_events(client: Client, follow: bool) -> Iterator[Mapping[str, Any]]:
     """Yield past events and, with ``follow``, new ones until the scheduler shuts down.
 
-    This polls, because a subscription takes effect after a delay and would miss events.
+    We poll instead of using `Client.subscribe_topic`, because a subscription starts after a delay
+    and would miss the events in between.
     """
     last_s = 0.0
     while is_connected(client):

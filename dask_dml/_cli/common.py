@@ -35,7 +35,7 @@ _NAMES_SHOWN = 10
 
 
 def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
-    """Create an option that is read with `get_option` instead of being passed to the command."""
+    """Create a click option whose value is read with `get_option`, not passed as an argument."""
 
     def keep(ctx: click.Context, parameter: click.Parameter, value: Any) -> None:
         ctx.meta[str(parameter.name)] = value
@@ -44,7 +44,7 @@ def shared_option(*names: str, **settings: Any) -> Callable[[Command], Command]:
 
 
 def get_option(name: str) -> Any:
-    """Return the value of a shared option for the current command."""
+    """Return the current command's value for an option that was created with `shared_option`."""
     return click.get_current_context().meta[name]
 
 

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
     from distributed import Client
 
-KILL_AFTER_ROUND = 4  # the earlier rounds use only a subsample
+# The demo kills a worker after this round of the fit. Earlier rounds use only a subsample.
+KILL_AFTER_ROUND = 4
 
 
 def run(

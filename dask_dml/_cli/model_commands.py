@@ -73,13 +73,16 @@ PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
     ),
     "class_weight": (click.Choice(["balanced"]), "Weight classes inversely to their frequency."),
 }
-# A numeric target with more distinct values than this is rejected for a classifier. The values are
-# counted in a sample of a dataset, or in the first partition of files.
+# A classifier rejects a numeric target with more distinct values than this. For speed, the values
+# are counted only in a sample of a dataset, or in the first partition if the input is files.
 _MAX_CLASSES = 100
 
 
 def stores_argument(command: Command) -> Command:
-    """Add the STORE argument and its options, for files, one store or several parties' stores."""
+    """Add the STORE... argument and the --owner and --key options to a command.
+
+    STORE... may be table files, one Zarr store, or one store for each of several parties.
+    """
     key = "File with a secret shared by the parties; ids are then compared as keyed hashes."
     owner = "Party that owns a STORE; only its workers read it. Give one per store, in order."
     command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key)(command)
@@ -88,7 +91,7 @@ def stores_argument(command: Command) -> Command:
 
 
 def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
-    """Open the dataset given by `stores_argument`, joining several stores by id."""
+    """Open the STORE... arguments as one dataset; several stores are joined by row id."""
     owners, key_file = get_option("owner"), get_option("key")
     if len(stores) == 1 and not owners and key_file is None:
         return open_dataset(stores[0])
@@ -103,9 +106,10 @@ def open_inputs(
     missing: str = "drop",
     fitted: Any = None,
 ) -> tuple[Any, Any]:
-    """Open the inputs as (X, y) for files, or as (dataset, None) for stores, which include y.
+    """Open the inputs. Return (X, y) for table files, or (dataset, None) for Zarr stores.
 
-    If a ``fitted`` model is given, files are parsed in the same way as its training data.
+    A dataset already contains its target. If a ``fitted`` model is given, files are parsed in the
+    same way as its training data.
     """
     if not are_table_files(stores):
         return open_stores(stores), None
@@ -138,7 +142,7 @@ def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
 def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
     """Raise an error if any target is missing.
 
-    `one_line` rewrites the ``missing='drop'`` in the message as the command-line option.
+    Before the message is printed, `one_line` replaces ``missing='drop'`` with ``--missing drop``.
     """
     if n_missing := int(y.isna().sum()):
         raise DataError(
@@ -173,7 +177,7 @@ def split_command(
     """Split files or a dataset into a training set and a test set.
 
     Files become folders of Parquet files, and a dataset becomes two datasets. The types of CSV
-    columns are inferred, so name ids that look like decimal numbers with --as-text.
+    columns are inferred. Use --as-text for ID columns whose values look like decimal numbers.
     """
     use_cluster()
     source: Any = sources[0]
@@ -229,7 +233,7 @@ def demo_command(directory: Path, days: int | None) -> None:
 
 
 def parameter_options(command: Command) -> Command:
-    """Add an option for each of `PARAMETERS`."""
+    """Add a command-line option for each hyperparameter in `PARAMETERS`."""
     for name, (kind, meaning) in reversed(PARAMETERS.items()):
         option = f"--{name.replace('_', '-')}"
         command = click.option(option, name, type=kind, help=meaning)(command)
@@ -306,7 +310,9 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
     help="Path or URL for checkpoints; after an interruption the same command resumes the fit.",
 )
 @cluster_options
-@click.option("--target", metavar="COLUMN", help="Column to predict, if SOURCES are files.")
+@click.option(
+    "--target", metavar="COLUMN", help="Column to predict, if the input is CSV or Parquet."
+)
 @columns_option("--drop", "Column of the input files to exclude.")
 @click.option(
     "--missing",
@@ -330,8 +336,8 @@ def fit_command(
     """Fit a model on a dataset or on files, and save it.
 
     Several stores are treated as parties that hold different columns of the same rows, and are
-    joined by id. CSV and Parquet files may have columns of any type. Their encoding is saved with
-    the model, which can then predict from files of the same form.
+    joined by id. CSV and Parquet files may have columns of any type. The columns are converted to
+    features automatically, and the saved model applies the same conversion when it predicts.
     """
     given = {name: value for name, value in parameters.items() if value is not None}
     kind = _get_estimator_class(estimator)
@@ -468,11 +474,17 @@ def predict_command(
         if keep:
             read = dask.delayed(partial(read_verbatim, columns=[*dict.fromkeys(keep)]))
             columns["kept"] = [read(dask.delayed(part, traverse=False)) for part in parts]
+    elif keep:
+        raise click.UsageError(
+            "--keep copies columns of CSV or Parquet files, but the input is a dataset: leave it "
+            "out, since a dataset's ids are always written"
+        )
     else:
         rows = open_stores(stores)
         if rows.ids is not None:
             columns["id"] = rows.ids
-    # The transformers run separately, so that the input is validated once and not for each output.
+    # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
+    # validate the input.
     if isinstance(fitted, Pipeline) and len(fitted) > 1:
         rows, fitted = fitted[:-1].transform(rows), fitted[-1]
     rows = _read_once(rows)
@@ -525,7 +537,7 @@ def evaluate_command(model: str, stores: tuple[str, ...], target: str | None) ->
 
     Classification metrics include log loss, accuracy, F1 and, for two classes, ROC AUC. Regression
     metrics include R2, RMSE and mean absolute error. The dataset's sample weights are used. The
-    targets and scores of all rows must fit in the memory of this process.
+    targets and predictions of all rows must fit in the memory of this process.
     """
     fitted = load_model(model)
     use_cluster()

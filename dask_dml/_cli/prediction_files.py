@@ -34,8 +34,8 @@ def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
     """Write a stream of DataFrames to a single file, and return the total number of rows.
 
     The path must end in .csv, .parquet or .npy. An existing file is replaced only once the new one
-    is complete. A NumPy file holds the column "prediction" with shape (n,) if there is one, and
-    otherwise all columns with shape (n, K).
+    is complete. A .npy file gets only the "prediction" column, with shape (n,). If there is no such
+    column, it gets all columns, with shape (n, K).
 
     Raises DataError if text predictions are written to .npy, and IngestError if the suffix is
     .parquet but pyarrow is not installed.
@@ -60,7 +60,8 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     to_table, parquet = arrow().Table.from_pandas, arrow("parquet")
     first = next(frames)
-    # We omit pandas' metadata for Arrow dtypes: pandas does not need it and cannot always parse it.
+    # Columns with Arrow dtypes are left out of the pandas metadata in the file. pandas does not
+    # need their entries, and sometimes fails to parse them.
     named = [name for name, dtype in first.dtypes.items() if not isinstance(dtype, pd.ArrowDtype)]
     metadata = to_table(first[named], preserve_index=False).schema.metadata
     schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)

@@ -1,9 +1,9 @@
-"""The internals of Dask's DataFrame expressions, which we mostly need to freeze partitions.
+"""Uses Dask's DataFrame internals, mainly to *freeze* a frame: to fix its partitions and row order.
 
 Dask plans every computation of a frame from scratch, and the plan depends on the requested result.
 The optimiser fuses Parquet reads if few columns are selected, skips files that a filter excludes,
 and repartitions by the size of the selected columns. A disk-based shuffle writes rows in whatever
-order its threads finish. Row positions are therefore meaningless until the frame is frozen.
+order its threads finish. A row's position can therefore vary until the frame is frozen.
 
 Dask has no public API for this, so this module rewrites its expressions. Importing dask.dataframe
 is slow, so other modules import this one lazily.
@@ -28,8 +28,9 @@ from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPy
 from dask.task_spec import DataNode, Task, TaskRef
 from dask.utils import get_default_shuffle_method
 
-# Variants of the Parquet readers for which the optimiser selects columns but never fuses or skips
-# files. Classes without a global name are pickled by value, so the scheduler needs no dask_dml.
+# Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
+# columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
+# pickled by value, which means that dask_dml need not be installed on the scheduler.
 _READERS: dict[Any, Any] = {
     reader: type(
         f"Frozen{reader.__name__}",
@@ -54,7 +55,7 @@ def freeze_partitions(*frames: Any) -> list[Any]:
         return [*frames]
     if any(type(node) is ReadParquetPyarrowFS for node in nodes):
         together = together.simplify()  # Push filters into this reader, once for all frames.
-    # The "tune" pass determines the number of partitions of a groupby.
+    # Run the optimiser's "tune" pass now, since it sets the number of partitions of a groupby.
     together = _freeze_expression(together, {}).rewrite("tune", {})
     return [new_collection(each) for each in together.args]
 
@@ -70,11 +71,12 @@ def _needs_freezing(node: Any) -> bool:
 
 def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
     if _repartitions_by_size(node):
-        # Partition sizes depend on the selected columns, and measuring all of them would read
-        # the whole frame, so we drop the repartitioning.
+        # Drop `repartition(partition_size=...)`. Its result depends on which columns are selected,
+        # and measuring the size with all columns would mean reading the whole frame.
         return _freeze_expression(node.frame, frozen)
     if type(node) is Categorize and node.operand("index") is None:
-        # Dask's optimiser fails if two column selections share this expression.
+        # Replace `categorize` with the equivalent `astype`. Dask's optimiser fails if two column
+        # selections share one `categorize` expression.
         dtypes = {name: node._meta[name].dtype for name in node.operand("categories")}
         return _freeze_expression(node.frame.astype(dtypes), frozen)
     if node._name not in frozen:
@@ -85,7 +87,8 @@ def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
         if (name := _shuffle_parameter(node)) is not None:
             slot = node._parameters.index(name)
             if (operands[slot] or get_default_shuffle_method()) == "disk":
-                operands[slot] = "tasks"  # deterministic, as is "p2p" on a cluster
+                # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
+                operands[slot] = "tasks"
         kind: Any = _READERS.get(type(node), type(node))
         is_same = all(new is old for new, old in zip(operands, node.operands, strict=True))
         frozen[node._name] = node if is_same and kind is type(node) else kind(*operands)
@@ -103,11 +106,11 @@ def _shuffle_parameter(node: Any) -> str | None:
 
 
 def count_partitions(frame: Any) -> int:
-    """Return the number of partitions that computing a frozen frame actually produces.
+    """Return the actual number of partitions of a frame returned by `freeze_partitions`.
 
-    ``npartitions`` can overstate what `repartition` produces. After a sort, it also triggers a
-    computation while holding a lock that a LocalCluster's scheduler needs, which deadlocks in
-    Python 3.11.
+    ``frame.npartitions`` is unsuitable for two reasons. After `repartition`, it can be too high.
+    After a sort, it starts a computation while holding a lock that a LocalCluster's scheduler
+    needs, and so deadlocks in Python 3.11.
     """
     return int(frame.optimize(fuse=False).npartitions)
 
@@ -120,7 +123,9 @@ def has_arbitrary_order(frame: Any) -> bool:
         node = nodes.pop()
         inputs = node.dependencies()
         if node._name in seen or any(type(each) is _PerPartition for each in inputs):
-            continue  # The output of a train/test split is already frozen.
+            # Stop at the output of a train/test split (recognised by its `_PerPartition` input),
+            # because its row order is already fixed.
+            continue
         seen.add(node._name)
         if isinstance(node, ShuffleBase | DropDuplicates):
             return True
@@ -140,12 +145,12 @@ def source_metas(frame: Any) -> list[Any]:
 
 
 def share_source(frames: Sequence[Any]) -> bool:
-    """Whether all frames derive partitionwise from the same frame, possibly through filters."""
+    """Whether all frames come from one frame through per-partition operations, such as filters."""
     return bool(are_co_aligned(*(frame.expr for frame in frames)))
 
 
 def have_same_rows(frames: Sequence[Any]) -> bool:
-    """Whether frozen frames are guaranteed to have the same rows, even if computed separately.
+    """Whether frames from `freeze_partitions` have the same rows even if computed separately.
 
     This holds for columns of the same frame, unless the frame was shuffled or sorted. Dask's
     optimiser may move a filter past a sort, which changes the partition boundaries of the sort.
@@ -162,7 +167,7 @@ def have_same_rows(frames: Sequence[Any]) -> bool:
 
 class _PerPartition(Expr):
     _parameters = ["values"]  # noqa: RUF012 - as in Dask
-    # Dask ignores scalars when it decides whether frames are aligned.
+    # This expression poses as a scalar, because Dask ignores scalars when it checks alignment.
     _meta = np.int64(0)
 
     def _divisions(self) -> tuple[None, ...]:
@@ -175,9 +180,9 @@ class _PerPartition(Expr):
 def per_partition(values: Sequence[Any]) -> Any:
     """Return a `map_partitions` argument that takes a different value in each partition.
 
-    Unlike ``partition_info``, the argument stays correct if only some partitions are computed, for
-    example by ``head``. Passing the values as a second frame would break the alignment between the
-    result and frames derived from the result.
+    Unlike ``partition_info``, this argument stays correct if only some partitions are computed, for
+    example by ``head``. The values cannot simply be passed as a second frame, because Dask would
+    then no longer treat the result as aligned with the frames derived from it.
     """
     return _PerPartition(list(values))
 
@@ -195,9 +200,10 @@ class _WithPosition(Blockwise):
 
 
 def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> Any:
-    """Apply ``function(partition, index, n_partitions)``, which must preserve columns and rows.
+    """Call ``function(partition, index, n_partitions)`` lazily on each partition of a frame.
 
-    ``index`` and ``n_partitions`` refer to the optimised plan that Dask executes. The frame
-    therefore needs no `freeze_partitions`, and the result stays aligned with the frame.
+    The function must return the same columns and rows as it receives. ``index`` and
+    ``n_partitions`` describe the partitions after Dask has optimised the frame, so there is no need
+    to call `freeze_partitions` first. The result stays aligned with ``frame``.
     """
     return new_collection(_WithPosition(frame.expr, function))

@@ -107,7 +107,7 @@ async def call_handler(
 
 
 def client_of(get: Callable[..., Any] | None) -> Client | None:
-    """Return the client behind a result of `dask.base.get_scheduler`, or None if it is local."""
+    """Return the client that a `dask.base.get_scheduler` result belongs to, or None if local."""
     client = getattr(get, "__self__", None)
     return client if isinstance(client, Client) else None
 
@@ -124,7 +124,7 @@ def address_of(client: Client) -> str:
 
 @contextmanager
 def shorten_batch_interval(client: Client) -> Iterator[None]:
-    """Shorten the client's message batching interval, which adds latency to every round."""
+    """Temporarily make the client send its batched messages sooner, to reduce latency."""
     stream: Any = client.scheduler_comm
     original_s = stream.interval
     stream.interval = min(original_s, _BATCH_INTERVAL_S)
@@ -192,7 +192,7 @@ def warn_clients(worker: Worker, message: str) -> None:
 
 @contextmanager
 def keep_planned_workers(client: Client) -> Iterator[None]:
-    """Periodically call `restore_workers` if the client owns its cluster."""
+    """While in this context, periodically restart workers that the client's cluster has lost."""
     cluster: Any = client.cluster
     # A client that connected by address has no cluster object, so it cannot restart workers.
     if not isinstance(client.cluster, SpecCluster):
@@ -214,9 +214,9 @@ def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
 
 
 def restore_workers(cluster: Any) -> None:
-    """Restart workers in a cluster's plan that were closed or that failed to start.
+    """Restart workers that a cluster should have, but that were closed or failed to start.
 
-    A replacement fails to start if the old worker reconnects under the same name at that moment.
+    A restart can itself fail, if the old worker reconnects under the same name at that moment.
     """
     for name, worker in list(cluster.workers.items()):
         if getattr(worker, "status", None) == Status.failed:
@@ -224,6 +224,6 @@ def restore_workers(cluster: Any) -> None:
     missing = cluster.plan - cluster.requested
     if missing and cluster.status == Status.running:
         logger.info("restarting workers that the cluster has closed: %s", missing)
-        # Scaling to the current size leaves the plan unchanged and starts the missing workers. We
-        # call the base class because a subclass's `scale` may count jobs of several workers.
+        # Scaling to the current size starts the missing workers and changes nothing else. We call
+        # the base class's `scale`, because a subclass may count in jobs of several workers each.
         SpecCluster.scale(cluster, len(cluster.worker_spec))

@@ -46,7 +46,10 @@ def validate_params_like(estimator: Any, template: Any, extra: Mapping[str, Any]
 
 
 def enable_set_output(cls: Any) -> None:
-    """Make `set_output` available without wrapping `transform`, which would compute lazy data."""
+    """Enable `set_output` on a class, but skip scikit-learn's wrapper around `transform`.
+
+    That wrapper would compute lazy data.
+    """
     cls._sklearn_auto_wrap_output_keys = {"transform"}
 
 
@@ -56,7 +59,7 @@ def get_output_library(transformer: Any) -> str:
 
 
 def get_frame_adapters() -> Mapping[str, Any]:
-    """Return the objects that recognise and create DataFrames, by the name of their library."""
+    """Return scikit-learn's `set_output` adapters, keyed by library name, such as "pandas"."""
     adapters: Mapping[str, Any] = _set_output.ADAPTERS_MANAGER.adapters
     return adapters
 
@@ -85,7 +88,7 @@ def default_output(transformer: Any) -> Iterator[None]:
 
 
 def prepare_vectorizer(vectorizer: Any) -> None:
-    """Validate a `CountVectorizer` and set `fixed_vocabulary_`, as its own `fit` does first."""
+    """Run the first steps of `CountVectorizer.fit`: validate, and set `fixed_vocabulary_`."""
     validate_params(vectorizer)
     vectorizer._validate_ngram_range()
     vectorizer._validate_vocabulary()
@@ -93,7 +96,7 @@ def prepare_vectorizer(vectorizer: Any) -> None:
 
 
 def check_vocabulary(vectorizer: Any) -> None:
-    """Set `vocabulary_` from a given vocabulary, or raise NotFittedError if there is none."""
+    """Set `vocabulary_` from the `vocabulary` parameter; raise NotFittedError if both are unset."""
     vectorizer._check_vocabulary()
 
 
@@ -147,7 +150,7 @@ def get_scorers(scorer: Any) -> dict[str, Any] | None:
 
 
 def with_scorers(scorer: Any, scorers: dict[str, Any]) -> Any:
-    """Return a copy of a multi-metric scorer that consists of other scorers."""
+    """Return a copy of a multi-metric scorer with its scorers replaced by ``scorers``."""
     scorer = copy(scorer)
     scorer._scorers = scorers
     return scorer
@@ -200,7 +203,7 @@ def is_fit_and_score(task: Any) -> bool:
 
 
 def fit_and_score(estimator: Any, X: Any, y: Any, **options: Any) -> dict[str, Any]:
-    """Fit and score one candidate on one split, given the options that a search submitted."""
+    """Fit and score one candidate on one split; ``options`` go to `_fit_and_score`."""
     from sklearn.model_selection._validation import _fit_and_score
 
     return dict(_fit_and_score(estimator, X, y, **options))
@@ -216,7 +219,10 @@ def score_fitted(
 
 
 def pad_missing_classes(columns: Any, predictions: Any, n_classes: int, method: str) -> Any:
-    """Place per-class predictions in ``columns`` of an array with a column for every class."""
+    """Expand ``predictions`` to ``n_classes`` columns, for a model that saw only some classes.
+
+    ``columns`` gives the position of each existing column in the result.
+    """
     from sklearn.model_selection._validation import _enforce_prediction_order
 
     return _enforce_prediction_order(columns, predictions, n_classes, method)

@@ -6,5 +6,5 @@ from typing import Any
 
 
 def is_unread(array: Any) -> bool:
-    """Whether a DataArray without dask chunks is still in its file, so ``data`` would read it."""
+    """Whether a DataArray is lazily file-backed without Dask, so that ``.data`` would load it."""
     return array.chunks is None and not array._in_memory

@@ -4,9 +4,9 @@ A `Source` defines how the rows are split into blocks and loads one block at a t
 holds its rows in this process. `DaskSource` holds dask arrays, whose blocks may be in a store, on a
 cluster, or not computed yet.
 
-The columns may also be split, into *parts*. The columns of one part within one block of rows form a
-*column block*. Column blocks are numbered in row-major order. If the columns are not split, each
-block consists of a single column block with the same index.
+The columns may also be split into ranges, called *parts*, like the column chunks of a dask array.
+Each block of rows then consists of one *column block* per part. Column blocks are numbered in
+row-major order. If the columns are not split, column block i is simply block i.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ READ_AHEAD = 2
 
 
 class RawBlock(NamedTuple):
-    """A block as the user passed it: X of shape (n, p), y of shape (n,), weights (n,) or None.
+    """A block of unprocessed input: X of shape (n, p), y of shape (n,), and weights (n,) or None.
 
-    If the columns are split, only one of the column blocks holds y and the weights.
+    If X is also chunked by columns, only one column chunk comes with y and the weights.
     """
 
     X: Any
@@ -66,7 +66,8 @@ class RawBlock(NamedTuple):
 BlockLoader = Callable[[], RawBlock]
 
 
-@dataclass(frozen=True)  # No `slots=True`: it slows pickling, and RPCs send one range per block.
+# We avoid `slots=True` because it slows down pickling, and remote calls pickle one range per block.
+@dataclass(frozen=True)
 class RowRange:
     """A range of rows in a chunk; ``stop=None`` means the end of the chunk."""
 
@@ -78,7 +79,7 @@ WHOLE = RowRange(0, None)
 
 
 class ChunkSlice(NamedTuple):
-    """The location of a block: the index of a chunk and a range of rows in that chunk."""
+    """Locates a block within a dask array: the index of its chunk, and its rows in that chunk."""
 
     chunk: int
     rows: RowRange
@@ -110,7 +111,7 @@ class PartLoader:
 
 
 def shares_chunk(block: object, other: object) -> bool:
-    """Whether two loaders load slices of the same chunk, which then has to be read only once."""
+    """Whether two loaders read from the same dask chunk, so that one read can serve both."""
     return (
         isinstance(block, PartLoader)
         and isinstance(other, PartLoader)
@@ -126,19 +127,22 @@ def list_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
 
 @dataclass(frozen=True, slots=True)
 class ColumnLayout:
-    """How a source's columns are split into parts, and which parties own its columns or rows."""
+    """How X is split into column ranges (*parts*), and which parties own its columns or rows.
+
+    Each block of rows consists of one *column block* per part, numbered in row-major order.
+    """
 
     # A part is a range of adjacent columns; part j has the columns `edges[j]:edges[j + 1]`.
     edges: tuple[int, ...]
     # The party that owns each part. Only that party's workers may read it; "" allows all workers.
     parties: tuple[str, ...]
-    target_part: int = 0  # index of the part that holds the target and the weights
+    target_part: int = 0  # index of the column range that is stored together with y and the weights
     # The party that owns each block of rows; empty if the rows do not belong to parties.
     block_parties: tuple[str, ...] = ()
 
     @property
     def n_parts(self) -> int:
-        """Number of column blocks in each block."""
+        """Number of ranges into which the columns are split."""
         return len(self.parties)
 
     @property
@@ -152,17 +156,17 @@ class ColumnLayout:
         return tuple(dict.fromkeys(self.block_parties or self.parties))
 
     def party(self, number: int) -> str:
-        """Return the party that owns a column block, or "" if there is none."""
+        """Return the party that owns the column block with this row-major index, or "" if none."""
         if self.block_parties:
             return self.block_parties[self.block(number)]
         return self.parties[number % self.n_parts]
 
     def block(self, number: int) -> int:
-        """Return the block that a column block belongs to."""
+        """Return the index of the row block that contains the column block ``number``."""
         return number // self.n_parts
 
     def in_block(self, block: int) -> range:
-        """Return the indices of the column blocks in a block."""
+        """Return the row-major indices of the column blocks that make up one row block."""
         return range(block * self.n_parts, (block + 1) * self.n_parts)
 
 
@@ -171,8 +175,8 @@ class Source(Protocol):
 
     - ``feature_names``: the column names, or x0, x1, ... if the columns are unnamed.
     - ``row_chunks``: the number of rows in each block.
-    - ``block_nbytes``, ``column_block_nbytes``: the in-memory size of X in bytes, per block and per
-      column block.
+    - ``block_nbytes``: the in-memory size of X in bytes, for each block of rows.
+    - ``column_block_nbytes``: the same sizes, broken down by column chunk in row-major order.
     - ``read_nbytes``: the size in bytes of the largest DataFrame partition before it is encoded
       as features, or 0 if the blocks need no encoding.
     """
@@ -203,7 +207,7 @@ class WholeRows:
 
     @property
     def columns(self) -> ColumnLayout:
-        """A layout with a single part, since the columns are not split."""
+        """A `ColumnLayout` with all columns in a single range."""
         return ColumnLayout((0, len(self.feature_names)), ("",))
 
     @property
@@ -254,7 +258,7 @@ def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
 
 
 def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawBlock:
-    """Load one block from its column blocks."""
+    """Load all column chunks of one block of rows, and combine them into a single block."""
     loaded = [load() for load in loaders]
     return loaded[target_part]._replace(X=ColumnBlocks(tuple(each.X for each in loaded)))
 
@@ -268,9 +272,9 @@ def make_raw_block(values: Sequence[Any]) -> RawBlock:
 class DaskSource:
     """Training data in dask arrays that have identical row chunks.
 
-    - ``parts``: X, or several arrays that hold its columns side by side. Each column chunk yields
-      its own column blocks. If there is only one column chunk, large chunks are split into several
-      blocks.
+    - ``parts``: X, or several arrays that hold its columns side by side. If X has several column
+      chunks, the blocks follow its row chunks. Otherwise, large chunks are split by rows into
+      several blocks.
     - ``known_nbytes``: the size of each chunk of X in bytes, in row-major order, if it is known
       without computing X.
     - ``parties``: the party that owns each column chunk; may be empty.
@@ -321,7 +325,7 @@ class DaskSource:
 
     @property
     def chunk_slices(self) -> list[ChunkSlice]:
-        """The chunk index and the row range of each column block."""
+        """For each column block (see `ColumnLayout`), its dask chunk and its rows in that chunk."""
         if self.columns.n_parts > 1:
             return [ChunkSlice(chunk, WHOLE) for chunk in range(len(self._chunk_nbytes))]
         chunk_slices = []
@@ -337,7 +341,7 @@ class DaskSource:
 
     @cached_property
     def _split(self) -> list[tuple[int, ...]]:
-        """The row counts of the blocks into which each row chunk is split."""
+        """For each row chunk, the number of rows in each of the blocks that it is split into."""
         if not self.min_parts or sum(part.numblocks[1] for part in self.parts) > 1:
             return [(n,) for n in self._rows]
         return split_rows(self._rows, self._chunk_nbytes, self.min_parts)
@@ -537,7 +541,7 @@ def read_ahead(
 def _take_read(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
-    """Yield the blocks, slicing each that is not yet loaded from the chunk in ``reading``."""
+    """Yield each block. One that is not loaded yet is sliced from the result of ``reading``."""
     for block in blocks:
         if isinstance(block, tuple):
             yield block

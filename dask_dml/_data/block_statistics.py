@@ -41,7 +41,7 @@ _SAMPLE_VALUES = 2**25
 
 
 class Summary(NamedTuple):
-    """Statistics of p columns over a set of rows, and their quantiles at ``SHOWN_RANKS``."""
+    """Statistics and displayed quantiles (``SHOWN_RANKS``) of each column, over a set of rows."""
 
     statistics: ColumnStatistics
     quantiles: Array
@@ -55,9 +55,9 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True)
 class Columns:
-    """Column names, with statistics and quantiles at ``RANKS`` over the whole table.
+    """The name, statistics and quantiles of each column of a whole table.
 
-    ``blocks`` holds one summary per row chunk.
+    The quantiles are at the levels in ``RANKS``. ``blocks`` holds one `Summary` per row chunk.
     """
 
     names: tuple[str, ...]
@@ -67,7 +67,7 @@ class Columns:
 
     @property
     def summary(self) -> Summary:
-        """Summary of all rows."""
+        """The statistics and displayed quantiles of the whole table."""
         return Summary(self.statistics, self.quantiles.values[SHOWN_RANKS])
 
     def select(self, names: Sequence[str]) -> Columns:
@@ -79,7 +79,7 @@ class Columns:
 
 
 def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
-    """Summarise columns of shape (n, p), computing each block once."""
+    """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
     row_chunks, column_chunks = values.chunks
     n_sampled = min(max(_SAMPLE_VALUES // max(column_chunks), _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
     sample = draw_sample(row_chunks, n_sampled)
@@ -100,10 +100,10 @@ def summarise(values: da.Array, names: Sequence[str], is_local: bool = False) ->
 
 
 def summarise_block(X: Any, start: int, n_sampled: int) -> tuple[Summary, Any]:
-    """Summarise a block, and return the rows that it contributes to the whole-table sample.
+    """Return a block's column statistics, and a random sample of ``n_sampled`` of its rows.
 
-    ``start`` is the global index of the block's first row. ``n_sampled`` is the number of rows to
-    contribute, as determined by `draw_sample`.
+    The samples of all blocks are combined to estimate the quantiles of the whole table.
+    ``start`` is the index of the block's first row in that table.
     """
     if not (is_csr(X) or isinstance(X, CategoricalBlock)):
         X = dense_block(X)

@@ -35,17 +35,20 @@ SMALL_BLOCK_BYTES = 4_000_000
 MAX_CHUNK_BYTES = 2**31 - 2**20  # Blosc cannot compress more at once
 _BLOCKS_PER_MEMORY = 32
 _COLUMN_PARTS = 4
-# The number of blocks is rounded up to a multiple of this, to balance 2, 4 or 8 workers.
+# The number of blocks is rounded up to a multiple of this, so that they can be divided evenly among
+# 2, 4 or 8 workers.
 _FAIR_MULTIPLE = 8
-# To balance a small cluster, `split_rows` splits any chunk that holds more than 1/12 of the data.
-# Chunks of up to 4 MB are never split, so small data can have fewer than 12 blocks.
+# `split_rows` splits any chunk that holds more than 1/12 of the data, so that the workers of a
+# small cluster get similar loads. Chunks of up to 4 MB are never split, so small data can have
+# fewer than 12 blocks.
 MIN_PARTS = 12
-# `split_rows` also splits any chunk above this size: Dask's default 128 MiB gives four blocks.
+# `split_rows` also splits any chunk above 32 MiB. A chunk of Dask's default size, 128 MiB, thus
+# becomes four blocks.
 PART_BYTES = 2**25
 
 _MANY_BLOCKS = 64
 _MAX_IMBALANCE = 1.2
-# An out-of-core fit needs room for six blocks per thread within half of the memory.
+# For an out-of-core fit, six blocks per thread must fit within half of a worker's memory.
 _BLOCKS_PER_THREAD = 6
 _MEMORY_FRACTION = 0.5
 _WIDE_COLUMNS = 2_000
@@ -164,10 +167,11 @@ def choose_grid(
 ) -> BlockGrid:
     """Choose blocks that are large enough to justify a task, yet small enough that many fit in RAM.
 
-    A block holds at least one row, and otherwise at most 32 MB and at most 1/32 of
-    ``memory_bytes``, the memory of the machine that will hold the blocks. For data of 32 MB or
-    more, the number of row chunks is a multiple of 8, which balances 2, 4 or 8 workers, unless that
-    would make blocks smaller than 4 MB. Vertical and hybrid grids have up to four column chunks.
+    A block holds at most 32 MB and at most 1/32 of ``memory_bytes``, but always at least one row.
+    ``memory_bytes`` is the memory of the machine that will hold the blocks. For data of 32 MB or
+    more, the number of row chunks is rounded up to a multiple of 8, so that they divide evenly
+    among 2, 4 or 8 workers. This rounding is skipped if it would make blocks smaller than 4 MB.
+    Vertical and hybrid grids have up to four column chunks.
 
     ``itemsize`` is the size of one element in bytes. For sparse data, pass the total size divided
     by ``n_rows * n_columns``.
@@ -242,10 +246,11 @@ class Overview:
     n_blocks: int
     block_bytes: int  # size of the largest block in memory
     total_bytes: int  # size of all features in memory
-    workers: int  # number of workers; 0 if this process computes
-    # Bytes on the least and the most loaded worker if blocks are spread as evenly as possible.
+    workers: int  # number of workers, or 0 if there is no cluster
+    # The number of bytes on the least loaded and on the most loaded worker, assuming that the
+    # blocks are spread as evenly as possible.
     worker_bytes: tuple[int, int]
-    advice: tuple[str, ...]  # see `advise`
+    advice: tuple[str, ...]  # suggestions for better block sizes or a better layout, from `advise`
 
     @classmethod
     def of_blocks(
@@ -286,7 +291,7 @@ def block_sizes(grid: BlockGrid, row_nbytes: Sequence[int]) -> list[float]:
 
 
 def balanced_loads(sizes: Sequence[float], n_workers: int) -> list[float]:
-    """Return the sorted bytes per worker when blocks are spread as evenly as possible."""
+    """Spread blocks as evenly as possible over the workers; return each worker's bytes, sorted."""
     heap = [0.0] * n_workers
     # Greedily assign the largest remaining block to the least loaded worker.
     for size in sorted(sizes, reverse=True):
@@ -297,10 +302,9 @@ def balanced_loads(sizes: Sequence[float], n_workers: int) -> list[float]:
 def advise(
     grid: BlockGrid, layout: Layout, row_nbytes: Sequence[int], workers: Sequence[Worker]
 ) -> list[str]:
-    """Suggest improvements to a dataset's grid, one sentence per problem.
+    """Suggest better block sizes or a better layout for a dataset, one sentence per problem.
 
-    ``row_nbytes`` is the in-memory size of each row of blocks. The documentation on data lists the
-    conditions under which advice is given.
+    ``row_nbytes`` is the in-memory size of each row chunk, across all columns.
     """
     sizes, advice = block_sizes(grid, row_nbytes), []
     n_threads = sum(worker.n_threads for worker in workers)

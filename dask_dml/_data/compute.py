@@ -29,16 +29,18 @@ logger = logging.getLogger(__name__)
 # Default number of seconds to wait for workers; FaultPolicy(wait_for_workers_s=...) overrides it.
 WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
-# Number of results that one task of a tree reduction sums. A worker holds this many at a time.
+# Each task of a tree reduction adds up this many results, which its worker must hold at once.
 _REDUCTION_FAN_IN = 8
 # Key prefix of the keep-alive tasks, which signal to the cluster that a job is running.
 KEEPALIVE_PREFIX = "dml-under-way-"
 # No worker provides this Dask resource, so a task that requires it stays pending forever.
 _UNAVAILABLE_RESOURCE = "dml-nowhere"
-# The suggested memory_limit leaves half of the memory free, well below Dask's 80 % pause threshold.
+# When all workers are paused, the error message suggests a memory_limit at which they would use
+# this fraction of their memory. That is well below the 80 % at which Dask pauses a worker.
 _TARGET_MEMORY_FRACTION = 0.5
 
-# A function whose pickle is at most this size is embedded in every task.
+# A function that pickles to at most this many bytes is copied into every task that calls it. A
+# larger one is sent once, as a task of its own.
 _SMALL_BYTES = 2**16
 
 ASYNCHRONOUS = (
@@ -60,7 +62,10 @@ def sent_once_if_large(function: Callable[..., Any]) -> Any:
 
 
 class Shortage(NamedTuple):
-    """Why no worker can accept a task, and what to do. ``kind`` is one of `fault_events.KINDS`."""
+    """The reason why no worker can accept a task, with advice for the user.
+
+    ``kind`` is the event type to report, such as "workers-paused"; see `fault_events.KINDS`.
+    """
 
     kind: str
     reason: str
@@ -121,9 +126,9 @@ def _megabytes(nbytes: float) -> str:
 def wait_for_workers(
     client: Any, detect: Callable[[], Shortage | None], limit_s: float = WORKER_WAIT_S
 ) -> None:
-    """Poll ``detect`` until it reports no shortage of workers, and log the reason for waiting.
+    """Wait until a worker can accept tasks, and log the reason for waiting.
 
-    Raises NoWorkersError if the shortage persists after ``limit_s`` seconds.
+    ``detect`` is polled until it returns None. Raises NoWorkersError after ``limit_s`` seconds.
     """
     shortage = detect()
     if shortage is None:
@@ -175,7 +180,8 @@ def cluster_client() -> Any | None:
     try:
         scheduler = get_scheduler()
     except RuntimeError as error:
-        # Dask rejects an asynchronous client in its event loop, but its error suggests no fix.
+        # Dask raises this error inside the event loop of an asynchronous client. We replace it with
+        # one that tells the user what to do.
         raise ClusterError(ASYNCHRONOUS) from error
     return client_of(scheduler)
 
@@ -183,9 +189,9 @@ def cluster_client() -> Any | None:
 def make_interrupt_guard() -> Callable[[Any], None]:
     """Return a function that makes a worker ignore Ctrl-C.
 
-    Ctrl-C reaches every process of a terminal or notebook, but it should stop only the job. Nannies
-    shut the workers down together with the cluster. The function is nested so that it is pickled by
-    value and also runs on workers that do not have this package.
+    Ctrl-C reaches every process of a terminal or notebook, but it should stop only the job, not the
+    workers. The workers still exit with the cluster, because their nannies stop them. The function
+    is nested so that it is pickled by value, and so also runs on workers without this package.
     """
 
     def ignore_interrupts(dask_worker: Any) -> None:
@@ -201,7 +207,7 @@ def make_interrupt_guard() -> Callable[[Any], None]:
 
 @contextmanager
 def using_cluster() -> Iterator[Any | None]:
-    """Wait until the current cluster has workers, and keep it from idling while a job runs.
+    """Wait until the current cluster has workers, and mark it as busy inside this context.
 
     Yields the client, or None if Dask computes in this process. Raises NoWorkersError if no worker
     could accept a task within five minutes.

@@ -1,7 +1,7 @@
 """Convert and check features, targets, weights and ids from any supported container.
 
-This module serves `inputs.open_rows` and the functions that write datasets. Lazy inputs become dask
-arrays, with the help of `dask_arrays` and `dask_frames`.
+These functions are used by `inputs.open_rows` and by the functions that write datasets. Lazy inputs
+become dask arrays, with the help of the modules `dask_arrays` and `dask_frames`.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
             )
         if is_unread(values):
             chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
-            return as_chunked_array(values.copy(deep=False), chunks)  # xarray caches a full read.
+            # We read from a shallow copy, because xarray caches an array once it is read in full.
+            return as_chunked_array(values.copy(deep=False), chunks)
         return unwrap_array(values.data, argument)
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
@@ -84,10 +85,12 @@ def unwrap_array(values: Any, argument: str) -> Any:
         meta = np.empty((0,) * values.ndim, dtype)
         return da.map_blocks(fill, values, dtype=dtype, meta=meta)
     if is_dask_frame(values):
+        # A frame made by `EncodedRows.to_frame` remembers its source array. That array is valid
+        # only if the frame has not been modified in place since, which would change its token.
         token, rows = vars(values).get("_transformed", ("", None))
-        return rows if token == tokenize(values) else values  # In-place changes alter the token.
+        return rows if token == tokenize(values) else values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
-        # The array was modified in place, so its encoding no longer describes it.
+        # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
         return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
     if isinstance(values, np.ndarray | da.Array):
         return values
@@ -113,7 +116,10 @@ def _fill_masked(values: Any) -> NDArray[Any]:
 
 
 def warn_of_order(*given: Any) -> None:
-    """Warn if in-memory values are paired by position with a frame whose row order is arbitrary."""
+    """Warn if in-memory values are passed together with a shuffled dask frame.
+
+    Their rows are matched by position, but the row order of such a frame is not reproducible.
+    """
     frames = [
         v.encoding.frame if isinstance(v, EncodedRows) else v for v in given if has_partitions(v)
     ]
@@ -168,15 +174,19 @@ def read_local_features(X: Any) -> Any:
     if isinstance(X, np.ndarray) and X.ndim == 2 and X.dtype.kind in "OSU":
         import pandas as pd
 
-        # scikit-learn would parse strings such as "1.5", so `object_block` has to reject them.
-        # Arrays of mixed types are left to scikit-learn's own validation.
+        # scikit-learn would silently parse strings such as "1.5", so we call `object_block`, which
+        # rejects text. Arrays of mixed types are left to scikit-learn's own validation.
         if pd.api.types.infer_dtype(X.ravel(), skipna=True) != "mixed":
             return object_block(X)
     return X
 
 
 def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> None:
-    """Raise DataError if any scores (n, K) are not finite, naming the responsible columns of X."""
+    """Raise DataError if the raw predictions ``scores`` contain NaN or infinity.
+
+    ``scores`` has shape (n_samples, n_outputs). The message names the columns of X that are not
+    finite in the first affected row.
+    """
     if np.all(np.isfinite(scores)):
         return
     row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
@@ -199,9 +209,9 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
 def lazy_arrays(**given: Any) -> dict[str, da.Array]:
     """Convert features, targets, weights and ids to dask arrays, without computing anything.
 
-    Pass each value under its argument name, after `unwrap_array`. X holds the features and becomes
-    a numeric matrix; a DataError lists any non-numeric columns. Arguments that are None are
-    omitted. Arrays made from frames usually have unknown chunk sizes.
+    Pass the inputs by keyword, as in ``lazy_arrays(X=X, y=y)``, after calling `unwrap_array` on
+    each. X becomes a numeric matrix; a DataError lists any non-numeric columns. Arguments that are
+    None are omitted from the result. Arrays made from frames usually have unknown chunk sizes.
     """
     warn_of_order(*given.values())
     arrays: dict[str, da.Array] = {}
@@ -245,9 +255,10 @@ def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
 
 
 def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
-    """Return a target, predictions or weights unchanged, but raise DataError for missing values.
+    """Raise DataError if ``values`` has missing entries, and otherwise return it unchanged.
 
-    None is passed through. Dask arrays are checked lazily, when their blocks are computed.
+    ``values`` is a target, predictions, weights or None. Dask arrays are checked lazily, when their
+    blocks are computed.
     """
     if values is None:
         return None
@@ -277,9 +288,9 @@ def compute_known_columns(**given: Any) -> dict[str, NDArray[Any]]:
 
 
 def compute_columns(**given: Any) -> dict[str, NDArray[Any]]:
-    """Compute targets, scores or weights, each passed under its argument name.
+    """Convert targets, predictions or weights to NumPy arrays, and return them by keyword.
 
-    Lazy values are computed together. Arguments that are None are omitted.
+    Lazy values are computed together. Arguments that are None are omitted from the result.
     """
     given = {name: unwrap_array(v, name) for name, v in given.items() if v is not None}
     warn_of_order(*given.values())

@@ -1,4 +1,4 @@
-"""Build, align and map dask arrays of rows, whose chunk sizes may be unknown."""
+"""Build, align and map dask arrays that have one row per sample and may have unknown length."""
 
 from __future__ import annotations
 
@@ -24,14 +24,16 @@ from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import stack_rows
 from dask_dml.errors import DataError
 
-# Store chunks smaller than this are read in groups, because each task costs about a millisecond.
+# If the chunks of an on-disk array are smaller than this, one task reads several of them, because
+# each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
-    """Wrap an on-disk array as a dask array whose chunks align with the store's ``chunks``.
+    """Wrap an on-disk array as a dask array whose chunks align with the on-disk ``chunks``.
 
-    The columns are split only if one row of store chunks exceeds the target block size.
+    Each dask chunk spans all columns, unless that would make it larger than `BLOCK_BYTES` even at
+    the height of a single on-disk chunk.
     """
     shape: tuple[int, ...] = values.shape
     n_rows, *across = chunks or (1, *shape[1:])
@@ -42,7 +44,8 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     n_rows *= max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
     rows, chunks = Sliced(values, values.dtype), (min(n_rows, shape[0]), *across)
     pieces = da.from_array(rows, chunks=chunks, name=False)
-    # Dask passes a single-chunk array through without slicing, so we convert chunks explicitly.
+    # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
+    # We therefore convert every chunk to a NumPy array explicitly.
     array: da.Array = pieces.map_blocks(
         np.asarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
     )
@@ -90,7 +93,11 @@ def ravel_column(values: da.Array, argument: str) -> da.Array:
 
 @concatenate_lookup.register(CodedMatrix)
 def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
-    """Concatenate sparse blocks for Dask. Stacked rows keep the category codes that models need."""
+    """Concatenate `CodedMatrix` blocks, which are sparse one-hot matrices, for Dask.
+
+    When blocks are stacked vertically, the result keeps their integer category codes, because
+    models use the codes instead of the one-hot values.
+    """
     blocks = [vars(X).get("block") for X in matrices]
     if axis == 0 and None not in blocks:
         return CodedMatrix(stack_rows(blocks))
@@ -104,8 +111,8 @@ class LazyRows(da.Array):
     Two things fail for an ordinary dask array of unknown length, but work with this class:
 
     - `len`, which scikit-learn's metrics call.
-    - Operators such as ``y - predictions``, where the length of y is known. They compute nothing
-      if y has the same number of chunks.
+    - Operators such as ``y - predictions``, where the length of y is known. If y has the same
+      number of chunks, its chunk sizes are reused and the operation stays lazy.
     """
 
     __slots__ = ()
@@ -121,10 +128,11 @@ class LazyRows(da.Array):
 
 
 def _with_lengths(operands: Sequence[Any]) -> list[Any]:
-    """Return the operands, filling in the unknown chunk sizes of each `LazyRows` among them.
+    """Return the operands, with unknown chunk sizes filled in for any `LazyRows` array.
 
-    The sizes are copied from another operand with as many chunks, or are computed if that
-    operand is chunked differently. They stay unknown if no other operand has a known length.
+    If another operand has a known length and the same number of chunks, its chunk sizes are copied.
+    If that operand is chunked differently, the sizes are computed. If no other operand has a known
+    length, the sizes stay unknown.
     """
     resolved = []
     for rows in operands:
@@ -149,7 +157,8 @@ def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any
     return apply
 
 
-# For `y - predictions`, Python prefers `LazyRows.__rsub__` only if this subclass overrides it.
+# Override the operators so that they fill in unknown chunk sizes first. This includes the reflected
+# ones: for `y - predictions`, Python tries a subclass's `__rsub__` first only if it is overridden.
 for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor"):
     for _operator in (f"__{_name}__", f"__r{_name}__"):
         setattr(LazyRows, _operator, _with_inferred_lengths(getattr(da.Array, _operator)))
@@ -162,9 +171,9 @@ def map_rows(
 ) -> Any:
     """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
 
-    ``width`` describes the array of type ``dtype`` that the function returns for n rows: 0 means
-    shape (n,), an integer means (n, width), and a tuple means (n, *width). A function that holds a
-    large model is sent to each worker once.
+    ``dtype`` and ``width`` describe the function's output. For n rows, its shape is (n,) if
+    ``width`` is 0, (n, width) for any other integer, and (n, *width) for a tuple. A function that
+    holds a large model is sent to each worker only once.
     """
     if not isinstance(X, da.Array):
         return function(X)
@@ -178,7 +187,7 @@ def map_rows(
         X,
         "ij",
         new_axes=axes,
-        concatenate=False,  # Concatenating would densify a block of category codes.
+        concatenate=False,  # Concatenating would expand category codes to dense one-hot columns.
         token=funcname(function).strip("_"),  # The dashboard shows this name.
         dtype=dtype,
         meta=np.empty((0,) * (1 + len(axes)), dtype=dtype),
@@ -200,8 +209,9 @@ def known_lengths(rows: Any) -> tuple[int, ...] | None:
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
     """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
 
-    Tasks that several arrays share run only once. Dask's usual per-array optimisation would run
-    them once per array, and a non-deterministic source would then return different rows each time.
+    If the arrays share tasks, we skip graph optimisation so that those tasks run only once. Dask
+    optimises each array separately, which would duplicate them. A non-deterministic source could
+    then give each array different rows.
     """
     layers = [name for array in arrays for name in array.dask.layers]
     shares_none = len(set(layers)) == len(layers)
@@ -211,10 +221,10 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
 def join_chunks(
     parts: Sequence[Any], converter: Callable[[Any], Any], chunks: Any, meta: Any
 ) -> da.Array:
-    """Build a dask array with one chunk, ``converter(part)``, per Delayed in ``parts`` (C order).
+    """Build a dask array whose chunks are ``converter(part)`` for each Delayed in ``parts``.
 
-    With `from_delayed` and `concatenate`, Dask would count the memory of each part several times,
-    and spill parts to disk even though they fit in memory.
+    The parts must be in row-major order. We avoid `from_delayed` and `concatenate`, because Dask
+    would then count the memory of each part several times and spill to disk needlessly.
     """
     name = f"dml-parts-{uuid.uuid4().hex}"
     indices = np.ndindex(*map(len, chunks))
@@ -229,7 +239,9 @@ def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
     """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
     arrays = {"X": X, **columns}
     if all(np.isnan(a.shape[0]) and a.numblocks[0] == X.numblocks[0] for a in arrays.values()):
-        return arrays  # We assume that they come from one frame, or were selected by one mask.
+        # We assume that the chunks match, as they do if all arrays come from the same DataFrame or
+        # were filtered with the same mask.
+        return arrays
     X, *known = with_known_chunks(*arrays.values())
     aligned = {"X": X}
     for name, column in zip(columns, known, strict=True):
@@ -268,8 +280,8 @@ def mean_of_rows(
 ) -> da.Array:
     """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
 
-    For federated data, ``keep`` receives the array of per-block sums, and pins each sum to the
-    workers of the party that holds the block.
+    ``keep`` is needed only for federated data. It is a function that takes the dask array of
+    per-block sums, and makes each sum run on the workers of the party that owns the block.
     """
     if keep is not None:
         weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight

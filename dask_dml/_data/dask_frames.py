@@ -1,7 +1,8 @@
-"""Convert the partitions of dask frames to blocks, and results back to aligned frames.
+"""Convert dask DataFrames to dask arrays, and convert results back to aligned dask DataFrames.
 
-All columns taken from one dask DataFrame share a single computation of each partition, because some
-sources, such as a random sample or an unordered SQL query, return different rows every time.
+When X and y come from the same dask DataFrame, each partition is computed only once for both. This
+matters because some sources, such as a random sample or an unordered SQL query, return different
+rows every time.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ def is_dask_frame(values: Any) -> bool:
 
 
 def freeze_frames(*frames: Any) -> list[Any]:
-    """Return equivalent dask frames whose partitions Dask's optimiser can no longer change.
+    """Return equivalent dask frames whose partitioning Dask's optimiser can no longer change.
 
-    Call this before indexing or counting partitions; `dask_dml._compat.dask` explains why. Results
-    that users may assign to their own frame must be built on the unfrozen frame instead, so that
-    Dask can see that the result and the frame are aligned.
+    Call this before indexing or counting partitions; `dask_dml._compat.dask` explains why.
+
+    Do not use the returned frames to build a result that users may assign to their own frame, as in
+    ``frame["prediction"] = result``. Dask would not recognise that the two are aligned.
     """
     from dask_dml._compat.dask import freeze_partitions
 
@@ -50,13 +52,13 @@ def freeze_frames(*frames: Any) -> list[Any]:
 
 
 def delayed_partitions(frame: Any) -> list[Delayed]:
-    """Freeze a dask frame and return its partitions as Delayed objects."""
+    """Return a dask frame's partitions as Delayed objects, with the partitioning fixed first."""
     partitions: list[Delayed] = freeze_frames(frame)[0].to_delayed()
     return partitions
 
 
 def count_rows(frame: Any) -> tuple[int, ...]:
-    """Compute the number of rows in each partition of a dask frame, after freezing it."""
+    """Compute the length of each partition of a dask frame, with the partitioning fixed first."""
     count = delayed(len, pure=False)
     return tuple(run([count(part) for part in delayed_partitions(frame)], is_local=False))
 
@@ -64,7 +66,8 @@ def count_rows(frame: Any) -> tuple[int, ...]:
 def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = None) -> Any:
     """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
 
-    ``lengths`` defaults to the lengths recorded on the input frame. `lazy_arrays` reads them later.
+    The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
+    chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
     """
     mapped = frame.map_partitions(function, meta=function(frame._meta))
     mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
@@ -73,24 +76,27 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
 
 def _known_partitions(frame: Any) -> tuple[int, ...] | None:
     token, lengths = vars(frame).get("_lengths", ("", None))
-    return lengths if token == tokenize(frame) else None  # In-place changes alter the token.
+    # The stored lengths are stale if the frame was modified in place, which changes its token.
+    return lengths if token == tokenize(frame) else None
 
 
 @dataclass(frozen=True, eq=False)
 class FrameEncoding:
-    """A dask DataFrame together with the function that converts its partitions to blocks.
+    """A dask DataFrame together with the function that converts each partition to an array block.
 
     - ``converter``: the function that converts a partition. If it is large, pass it as a Delayed
       so that it is sent once rather than with every partition.
     - ``columns``: the names of the resulting features.
-    - ``row_nbytes``: the bytes per encoded row, which can be fewer than for a dense row.
+    - ``row_nbytes``: the size in bytes of one converted row. It is less than that of a dense row
+      if, for example, one-hot features are stored as category codes.
     - ``lengths``: the number of rows in each partition, if known.
     - ``surrogate``: a summary or small sample that stands in for the data, so that a later
       transformer can be fitted without reading the frame; see `dask_dml._data.columns.surrogate`.
     - ``dataset``: the dataset that these rows come from, if any.
-    - ``has_codes``: whether the blocks are `CategoricalBlock` objects.
-    - ``meta``: an empty block, if the blocks are not dense matrices.
-    - ``is_of_frame``: False if ``frame`` was built from an array or files that the user passed.
+    - ``has_codes``: whether the blocks are `CategoricalBlock` objects, which hold category codes.
+    - ``meta``: an empty example of a block, or None if the blocks are dense matrices.
+    - ``is_of_frame``: True if the user passed a dask DataFrame, and False if we built ``frame``
+      from the user's array or files.
     """
 
     frame: Any
@@ -112,7 +118,7 @@ class FrameEncoding:
 
     @property
     def source(self) -> Any:
-        """An empty DataFrame with the columns and dtypes of the result."""
+        """An empty DataFrame with the columns and dtypes that the converted partitions have."""
         if self.is_raw:
             return self.frame._meta
         import pandas as pd
@@ -132,21 +138,24 @@ def unchanged(part: Any) -> Any:
 
 
 class EncodedRows(LazyRows):
-    """The blocks of a `FrameEncoding`, as a dask array with named columns.
+    """A dask array with named columns, computed from the partitions of a dask DataFrame.
 
-    Unless the blocks are persisted, `lazy_arrays` rebuilds them from ``encoding.frame``, so that
-    features and a target from the same frame are computed together. Other libraries see category
-    codes as a sparse one-hot encoding.
+    ``encoding`` holds that DataFrame and the function that converts its partitions. Unless the
+    array is persisted, `lazy_arrays` rebuilds it from the DataFrame, so that features and a target
+    from the same DataFrame are computed together. Categorical features are stored as integer codes,
+    but appear to other libraries as a sparse one-hot matrix.
     """
 
     encoding: FrameEncoding
     encoded_name: str
     is_persisted: bool = False
-    typed_frame: Any = None  # the same rows as a dask DataFrame, if some columns are integers
+    # The same rows as a dask DataFrame that preserves integer dtypes. It is set only if some
+    # columns are integers.
+    typed_frame: Any = None
 
     @classmethod
     def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
-        """Encode a frame lazily."""
+        """Build the array by lazily converting each partition of ``encoding.frame``."""
         blocks = arrays_from_partitions({"X": partitions_of(encoding, "X")})["X"]
         if encoding.has_codes:
             meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
@@ -170,7 +179,10 @@ class EncodedRows(LazyRows):
         return np.asarray(values.toarray() if is_csr(values) else values, dtype)
 
     def with_lengths(self) -> EncodedRows:
-        """Return the rows with known chunk sizes. Counting rows is cheaper than encoding them."""
+        """Return an equivalent array with known chunk sizes.
+
+        The rows are counted in the source DataFrame, which is cheaper than computing the array.
+        """
         encoding = self.encoding
         if self.is_persisted or encoding.lengths is not None:
             return self
@@ -197,10 +209,11 @@ class EncodedRows(LazyRows):
             result = self.typed_frame.copy()
             result.columns = columns
         if self.ndim == 2:
+            # Remember this array, so that `unwrap_array` can recover it from the DataFrame.
             result._transformed = (
                 tokenize(result),
                 self,
-            )  # `unwrap_array` uses `_transformed` to get this array back from the DataFrame.
+            )
         return result
 
     def __dask_postpersist__(self) -> Any:
@@ -227,10 +240,10 @@ def as_frame(part: Any, converter: Callable[[Any], Any], columns: Any) -> Any:
 
 
 def as_predictions(rows: Any, model: Any = None) -> Any:
-    """Turn 1-D predictions for a dask frame into an aligned Series; return others unchanged.
+    """Convert 1-D predictions for a dask frame to a Series that is aligned with that frame.
 
-    If the classes of ``model`` are strings, the Series gets a string dtype: Dask cannot write a
-    column of Python objects to Parquet.
+    All other predictions are returned unchanged. If the classes of ``model`` are strings, the
+    Series gets a string dtype, because Dask cannot write a column of Python objects to Parquet.
     """
     if not (is_of_frame(rows) and rows.ndim == 1):
         return rows
@@ -265,10 +278,11 @@ def is_of_frame(X: Any) -> bool:
 
 
 def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) -> EncodedRows:
-    """Like `map_rows`, but the result can be converted back to an aligned frame.
+    """Apply a function lazily to the numeric block of each partition of X.
 
-    X must satisfy `has_partitions`. ``columns`` names the columns of the result; if it is None, the
-    result has shape (n,).
+    X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
+    `map_rows`, this result can be converted back to an aligned frame. ``columns`` names the columns
+    of the result; if it is None, the result has shape (n,).
     """
     parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     encoding = FrameEncoding(
@@ -286,7 +300,7 @@ def map_frame(function: Callable[[Any], Any], X: Any, dtype: Any, columns: Any) 
 
 
 def compose_converters(first: Any, second: Any) -> Any:
-    """Compose two functions, applying ``first`` first. The result is Delayed if either one is."""
+    """Return the function ``x -> second(first(x))``, as a Delayed if either function is Delayed."""
     if isinstance(first, Delayed) or isinstance(second, Delayed):
         return delayed(partial, pure=True)(_apply_in_turn, first, second)
     return partial(_apply_in_turn, first, second)
@@ -313,7 +327,11 @@ class FramePartitions(NamedTuple):
 
 
 def partitions_of(frame: Any, name: str) -> FramePartitions:
-    """Choose the converter for a frame's partitions, which are features if ``name`` is "X"."""
+    """Pair a dask frame with a function that converts its partitions to arrays.
+
+    ``name`` is the argument that the frame was passed as. "X" is converted to a matrix of floats,
+    and anything else is treated as a target, weights or ids.
+    """
     if isinstance(frame, FrameEncoding):
         dense = np.empty((0, len(frame.columns)), frame.dtype)
         meta = dense if frame.meta is None else frame.meta
@@ -370,12 +388,12 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
             meta=first._meta,
         )
         if len(frames) == 1:
-            # We optimise only if all frames are converted together. Optimising several `joined`
-            # frames separately would make each of them read their common source again.
+            # We optimise the graph only if there is a single group of frames. If several groups
+            # were optimised separately, each of them would read their common source again.
             joined = joined.optimize()
         for key, task in dict(joined.__dask_graph__()).items():
-            # `from_delayed` stores an Alias under a key other than the Alias's own. Task fusion
-            # would lose such an Alias, so we recreate it with the matching key.
+            # `dd.from_delayed` creates Alias tasks whose own key differs from their key in the
+            # graph. Task fusion would lose them, so we recreate each one with the graph's key.
             tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
         is_known = lengths is not None and len(lengths) == joined.npartitions
         converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
@@ -396,7 +414,10 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
 def _apply_converters(
     *parts: Any, converters: Sequence[Any], names: Sequence[str] | None
 ) -> list[Any]:
-    """Convert one partition of each frame. If ``names`` is given, check that lengths match."""
+    """Apply each converter to the partition at the same position in ``parts``.
+
+    If ``names`` is given, raise DataError unless all partitions have the same length.
+    """
     if names is not None and len({len(part) for part in parts}) > 1:
         lengths = ", ".join(f"{n} has {len(part)}" for n, part in zip(names, parts, strict=True))
         raise DataError(
@@ -407,7 +428,10 @@ def _apply_converters(
 
 
 def open_blocks(X: Any) -> da.Array:
-    """Return lazy input as a dask array with one column chunk; frame partitions stay frames."""
+    """Return a lazy input as a dask array in which every block spans all columns.
+
+    If X is a dask frame, the blocks are its unconverted pandas partitions.
+    """
     lengths = known_lengths(X)
     if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
         import dask.dataframe as dd

@@ -51,7 +51,8 @@ class Dataset:
         or CSR if the features are sparse. Categorical columns appear one-hot encoded, but are
         stored as integer codes until they are computed.
     y : dask array of shape (n_rows,) or None
-        The target as it was written, with X's row chunks. None if another party holds it.
+        The target as it was written, with the same row chunks as X. None if the target is in the
+        store of another party (federated learning).
     sample_weight, ids : dask array of shape (n_rows,) or None
     layout : {"horizontal", "vertical", "hybrid"}
     grid : BlockGrid
@@ -66,9 +67,9 @@ class Dataset:
     n_values : int or None
         Number of stored values, if the features are sparse.
     categories : dict of str to list
-        Categories of each column that is stored as codes, in order; see `ingest`.
+        For each column that is stored as integer codes, its categories in code order; see `ingest`.
     block_nbytes : tuple of int
-        In-memory size of the features in each row of blocks, in bytes.
+        In-memory size of the features of each row chunk, in bytes.
     url : str
     sample : Sample
         A small random sample of the rows, read on first access.
@@ -192,13 +193,14 @@ class Dataset:
             unfinished copy that was started with different arguments.
         memory_bytes : int, optional
             Memory budget for blocks in this process, or in each worker. It must be at least four
-            times the largest block of either grid; workers need that much per thread. The default
-            is half of the free memory, or 30 % of a worker's memory limit.
+            times the size of the largest old or new block, and a worker needs that much per thread.
+            The default is half of the free memory, or 30 % of a worker's memory limit.
         callbacks : sequence of callable
             Called whenever blocks have been written, with a progress record that has the
             attributes ``stage``, ``done_bytes`` and ``total_bytes``.
         storage_options : dict, optional
-            See `write_dataset`. The dataset's own URL keeps the options it was opened with.
+            See `write_dataset`. If omitted and ``store`` is this dataset's own URL, the options
+            that the dataset was opened with are reused.
 
         Returns
         -------
@@ -257,8 +259,9 @@ class Dataset:
         Returns
         -------
         Overview
-            A record with the attributes ``n_blocks``, ``block_bytes`` (largest block),
-            ``total_bytes``, ``workers``, ``worker_bytes`` (lowest and highest load) and ``advice``.
+            A record with the attributes ``n_blocks``, ``block_bytes`` (size of the largest block),
+            ``total_bytes``, ``workers``, ``worker_bytes`` (least and most data on any worker) and
+            ``advice`` (suggested changes).
         """
         return Overview.of_blocks(self.grid, self.layout, self.block_nbytes, current_workers())
 
@@ -286,7 +289,7 @@ class Dataset:
 
     @property
     def uid(self) -> str:
-        """Unique identifier; a dataset that overwrites this one in its store gets a new one."""
+        """A unique identifier of this dataset. Overwriting the store produces a new identifier."""
         return str(self._manifest["uid"])
 
     def __dask_tokenize__(self) -> tuple[str, str]:
@@ -316,7 +319,7 @@ def open_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -
 def _open_arrays(
     location: StoreLocation, arrays: dict[str, ZarrArray], manifest: dict[str, Any]
 ) -> Dataset:
-    """Build the dataset of a store, after checking that its manifest and arrays agree."""
+    """Build a `Dataset`, after checking that the store's arrays match its metadata (manifest)."""
     n_rows, n_columns = manifest["n_rows"], manifest["n_columns"]
     features = features_of(manifest)
     grid = features.grid(arrays, n_rows, n_columns)

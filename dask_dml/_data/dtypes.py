@@ -40,7 +40,8 @@ _REMEDIES = {
     "dates": "extract numbers from dates, such as column.dt.month",
     "durations": "convert durations to numbers with column.dt.total_seconds()",
 }
-# Results of pandas' `infer_dtype` that can be labels. Labels of mixed types are rejected later.
+# The results of pandas' `infer_dtype` for which an object array is accepted as class labels. Labels
+# of mixed types pass this check, but are rejected later.
 _LABELS = ("string", "empty", "mixed", "mixed-integer")
 _OTHER_TYPES = {"U": "text", "S": "bytes", "M": "dates", "m": "durations", "c": "complex numbers"}
 # Our type name for each result of pandas' `infer_dtype` on an object column.
@@ -62,17 +63,19 @@ NUMERIC = ("bool", "integer", "single", "float")
 # How a column is read: as numbers, categories or times. `kind_of` derives this from its type.
 NUMBER, CATEGORY, TIME = "number", "level", "time"
 _KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
-# The number format for text in a column that was numeric during fit. It leaves open whether a
-# comma is a decimal mark or a thousands separator.
+# The default number format, in which a comma may be a decimal mark or a thousands separator. It is
+# used when a column that was numeric during `fit` later contains text.
 ANY_FORM = NumberFormat("")
-# Text is parsed as numbers or times if at least this fraction of the values can be. The remaining
-# values may be missing-value markers.
+# A text column is treated as numbers or times if at least this fraction of its values can be
+# parsed. The remaining values may be missing-value markers.
 NEARLY_ALL = 0.95
 _PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
-# Digit strings that end with a year, such as 052023 and 31122024, and ones that begin with a year.
+# These match dates without separators. The year comes last in 052023 and 31122024, and first in
+# 202305 and 20241231.
 _YEAR_LAST = re.compile(r"\D*([0-9]{2}){1,2}(19|20)[0-9]{2}\D*")
 _YEAR_FIRST = re.compile(r"\D*(19|20)[0-9]{2}(0[1-9]|1[0-2])([0-9]{2})?\D*")
-# A single number, such as W05, or a year plus one more number, such as 2024-W05 and 05/2023.
+# This matches labels of weeks, months and similar periods. They contain a single number (W05), or a
+# year and one more number (2024-W05, 05/2023).
 _PERIOD = re.compile(r"\D*([0-9]+|[0-9]{4}\D+[0-9]{1,3}|[0-9]{1,2}\D+[0-9]{4})\D*")
 
 
@@ -141,7 +144,7 @@ def type_of(column: pd.Series[Any]) -> str:
 
 
 def join_types(first: str, second: str) -> str:
-    """Return the common type of a column that has these two types in different rows."""
+    """Combine the type names (see `type_of`) that a column has in two partitions into one."""
     if not first or not second or first == second:
         return first or second
     if "mixed" in (first, second):
@@ -298,7 +301,10 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
 
 
 def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
-    """Convert an object array of numbers or booleans to a native dtype; missing text is None."""
+    """Convert an object array to a native dtype if it holds only numbers or booleans.
+
+    Any other array keeps the object dtype, and its missing values become None.
+    """
     import pandas as pd
 
     is_missing = pd.isna(values)
@@ -356,8 +362,9 @@ def as_text(values: Any) -> Any:
 def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
     """Read a column as floats. Durations become seconds, and non-numeric values become NaN.
 
-    ``form`` is the format of numbers in text. If it is unknown, "." is the decimal separator, and
-    the ambiguous "1,234" becomes NaN unless other values in the column reveal what the comma means.
+    ``form`` is the format of any numbers that are stored as text. By default, "." is the decimal
+    separator. An ambiguous value such as "1,234" then becomes NaN, unless other values in the
+    column show what the comma means.
     """
     if isinstance(column, list):
         return np.array([_read_float(value, form) for value in column], np.float64)
@@ -418,7 +425,7 @@ def _read_float(value: Any, form: NumberFormat) -> float:
 def category_name(value: Any) -> str:
     """Return the canonical name of a category, which is the same for 3, 3.0 and "3".
 
-    Likewise, 0.1 in single precision is named "0.1" even after it has been widened to the double
+    The float32 value 0.1 is named "0.1" even after a cast to float64, which turns it into
     0.10000000149011612.
     """
     if isinstance(value, str):
@@ -465,7 +472,7 @@ def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
         return codes, column.cat.categories
     factorize: Any = pd.factorize
     kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""
-    if not kind.startswith("mixed"):  # In mixed columns, 0 and False would be one category.
+    if not kind.startswith("mixed"):  # pandas would merge 0 and False in a mixed column.
         with suppress(TypeError, NotImplementedError):  # Lists, for example, are unhashable.
             codes, categories = factorize(column)
             return codes, categories
@@ -556,11 +563,11 @@ def _read_time(value: Any, zone: str | None, form: str) -> Any:
 
 
 def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
-    """Infer a sort key for a column of ordered categories, numbers or times, even if they are text.
+    """Return a function that converts a column to sortable values, or None if there is no order.
 
-    The key is a function that converts the column to sortable values. Strings that differ only in
-    their digits, such as "2024-W05" or "05/2023", are sorted by year and then by the other number.
-    Returns None if the order is ambiguous.
+    The column may hold ordered categories, numbers or times, even as text. Strings that differ only
+    in their digits, such as "2024-W05" or "05/2023", are sorted by year and then by the other
+    number. The result is also None if the order is ambiguous.
     """
     import pandas as pd
 
@@ -587,7 +594,10 @@ def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
 
 
 def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
-    """Combine the one or two numbers in each string into a sort key; the larger is the year."""
+    """Convert labels such as "2024-W05" or "05/2023" to sortable numbers.
+
+    Each label contains one or two numbers. If there are two, the larger is taken to be the year.
+    """
     numbers = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
     first, second = numbers.to_numpy(np.float64, na_value=np.nan).T
     return np.asarray(np.fmax(first, second) * 1e3 + np.fmin(first, second))

@@ -32,10 +32,12 @@ class DatasetView:
     sample_weight: da.Array | None
     ids: da.Array | None
     grid: BlockGrid
-    block_nbytes: tuple[int, ...]  # in-memory size of the features in each row of blocks
+    # The in-memory size of the features of each row chunk, in bytes.
+    block_nbytes: tuple[int, ...]
     feature_names: list[str]
-    target: str | None  # name of y
-    classes: NDArray[Any] | None  # sorted distinct values of y, if they are labels or few integers
+    target: str | None  # the name of the target column
+    # The sorted distinct values of y. It is None unless y holds labels or few distinct integers.
+    classes: NDArray[Any] | None
     url: str
 
     @property
@@ -119,7 +121,10 @@ def _take(
 
 
 def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Index ``rows`` with integers, a mask or a slice, or with the first element of a tuple."""
+    """Return ``rows[key]`` as a 1-D array, where ``key`` is integers, a mask or a slice.
+
+    If ``key`` is a tuple, as in ``X[rows, ...]``, only its first element is used.
+    """
     selected: NDArray[np.int64] = np.atleast_1d(rows[key[0] if isinstance(key, tuple) else key])
     return selected
 
@@ -134,11 +139,11 @@ def _gather_rows(
 def choose_row_chunks(
     rows: NDArray[np.int64], row_chunks: Sequence[int], target_size: int
 ) -> tuple[int, ...]:
-    """Choose chunks for selected rows of an array, following the boundaries of its ``row_chunks``.
+    """Return the chunk sizes for a subset of an array's rows, keeping the array's own boundaries.
 
-    ``rows`` holds the selected row indices in ascending order. Chunks much larger than
-    ``target_size`` rows are split into equal parts, so that none exceeds 1.5 times that size.
-    Small adjacent chunks are merged.
+    ``rows`` holds the selected row indices in ascending order, and ``row_chunks`` holds the array's
+    chunk sizes. Chunks much larger than ``target_size`` rows are split into equal parts, so that
+    none exceeds 1.5 times that size. Small adjacent chunks are merged.
 
     Examples
     --------
@@ -166,11 +171,13 @@ def locate_rows(
 ) -> tuple[list[int], list[slice | NDArray[np.int32]], NDArray[np.int32] | None]:
     """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be in any order.
 
-    Returns three values, whose index arrays are int32 to keep the tasks that carry them small:
+    Returns three values:
 
     - the indices of the blocks that contain any of the rows;
     - for each of these blocks, the rows to take, counted from the block's first row;
     - the permutation that puts the stacked rows in the requested order, or None if not needed.
+
+    The index arrays are int32, because they are embedded in tasks and should be small.
     """
     edges = np.cumsum((0, *row_chunks))
     block = np.searchsorted(edges, rows, side="right") - 1
@@ -189,7 +196,7 @@ def locate_rows(
 
 
 class PositionalIndexer:
-    """Adds the `take` and `iloc` accessors that scikit-learn needs to dask frames and Series."""
+    """Implements `take` and `iloc` for dask frames, so that scikit-learn can select their rows."""
 
     def __init__(self, frame: Any) -> None:
         # Dask caches this accessor on the frame. We keep a copy to avoid a reference cycle, which
@@ -217,9 +224,10 @@ class PositionalIndexer:
 def take_partitions(
     frame: Any, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
 ) -> Any:
-    """Select rows of a dask frame by position, in any order, into partitions sized ``row_chunks``.
+    """Select rows of a dask frame by position, in any order.
 
-    ``lengths`` holds the current partition lengths, as returned by `count_rows`.
+    ``lengths`` holds the partition lengths of ``frame``, as returned by `count_rows`.
+    ``row_chunks`` holds the partition lengths that the result should have.
     """
     import dask.dataframe as dd
 
@@ -251,7 +259,7 @@ def _take_positions(part: Any, positions: Any) -> Any:
 
 
 def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
-    from dask.dataframe.dispatch import concat  # It takes the union of the parts' categories.
+    from dask.dataframe.dispatch import concat  # Unlike pandas, it unites the categories.
 
     joined = concat(parts)
     return joined if order is None else joined.iloc[order]

@@ -39,16 +39,17 @@ from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError
 
-# `choose_grid` targets 1/32 of the given memory, so this yields 8 MB blocks. Blocks of NumPy input
-# are sent to workers inside tasks, and Dask warns about tasks larger than 10 MB.
+# The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
+# Blocks of NumPy input are sent to workers inside tasks, and Dask warns about tasks over 10 MB.
 _GRID_BYTES = 32 * 8_000_000
 _FLOATS = (np.float64, np.float32)
-# Arguments for scikit-learn's input validation. Non-finite values are detected later, by the data
-# summary or during prediction.
+# Arguments for scikit-learn's input validation. We skip its check for NaN and infinity, because
+# they are detected later, in the first pass over the data or during prediction.
 _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
 
-# This lets scikit-learn select rows of dask frames. It runs here because every estimator imports
-# this module, whereas workers do not at start-up and so avoid the slow import of dask.dataframe.
+# Add `take` and `iloc` to dask frames, so that scikit-learn can select their rows. The call is here
+# because every estimator imports this module, but workers do not import it at start-up. Workers are
+# therefore spared the slow import of dask.dataframe.
 register_accessors()
 
 
@@ -110,7 +111,7 @@ def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
 
 
 def _is_dataset(X: Any) -> bool:
-    # The module test also matches encoded tables, but only datasets have `feature_names`.
+    # Encoded tables are also defined in `dask_dml._data`, but only datasets have `feature_names`.
     return type(X).__module__.startswith("dask_dml._data.") and hasattr(X, "feature_names")
 
 
@@ -137,11 +138,14 @@ class Rows:
 
     @property
     def is_pinned(self) -> bool:
-        """Whether the data is pinned to parties, so that only their own workers may read it."""
+        """Whether any of the data is federated and may be read only by its own party's workers."""
         return any(party.is_pinned for party in getattr(self.dataset, "owners", ()))
 
     def refuse_pinned(self, what: str) -> None:
-        """Raise IncompatibleError for pinned data; ``what`` names the operation in the message."""
+        """Raise IncompatibleError if the data must stay on the workers of the parties that own it.
+
+        ``what`` is the name of the rejected operation, for use in the error message.
+        """
         if self.is_pinned:
             parties = ", ".join(repr(party.name) for party in self.dataset.owners)
             raise IncompatibleError(
@@ -195,8 +199,8 @@ class Rows:
         """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
 
         Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
-        scikit-learn, whose errors name ``estimator``. Data that is pinned to parties is rejected,
-        because Dask could compute the array on any worker.
+        scikit-learn, whose errors name ``estimator``. Federated data that must stay on its parties'
+        workers is rejected, because Dask could compute the returned array on any worker.
         """
         self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
         if self.is_lazy:
@@ -207,10 +211,10 @@ class Rows:
         return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
 
     def to_score(self, estimator: Any) -> tuple[Any, Any, Any]:
-        """Return features, target and weights, all in memory or all lazy with aligned chunks.
+        """Return (X, y, sample_weight) for computing a score.
 
-        A dataset is returned as a dataset. Missing values in the target or the weights are an
-        error.
+        Either all three are in memory, or all are lazy and have the same row chunks. If X is a
+        `Dataset`, it stays one. Missing values in the target or the weights raise a DataError.
         """
         y, weight = self.target_and_weight(estimator)
         X, dataset, given = self.X, self.dataset, {"y": y, "sample_weight": weight}
@@ -227,7 +231,10 @@ class Rows:
         return X, y, weight
 
     def source(self, estimator: Any) -> Source:
-        """Return the rows as blocks for fitting; ``estimator`` determines the valid targets."""
+        """Return a `Source`, which supplies the data in blocks for fitting.
+
+        ``estimator`` determines which kinds of target are accepted.
+        """
         if self.y is None and estimator._target_kind is TargetKind.NONE:
             return self.without_target().source(estimator)
         y, weight = self.target_and_weight(estimator)
@@ -245,7 +252,8 @@ class Rows:
         target = rows["y"] if estimator._is_multi_output else ravel_column(rows["y"], "y")
         source = dask_source(parts, target, rows.get("sample_weight"), self.names)
         if isinstance(X, EncodedRows):
-            # Neither the encoded nor the raw size of a row can be derived from the array's shape.
+            # The array's shape does not reveal how many bytes a row takes before or after encoding,
+            # so we take both sizes from `X.encoding`.
             row_chunks, encoding = source.parts[0].chunks[0], X.encoding
             raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
             nbytes = tuple(n * encoding.row_nbytes for n in row_chunks)
@@ -271,7 +279,7 @@ class Rows:
     def _local_source(self, y: Any, weight: Any, estimator: Any) -> Source:
         is_numeric = estimator._target_kind is TargetKind.NUMBERS
         y = plain_values(y, "y")
-        if y.dtype.kind == "f":  # Missing labels are detected later, by the data summary.
+        if y.dtype.kind == "f":  # Other dtypes are checked in the first pass over the data.
             refuse_missing(y, "y")
         if is_numeric and y.dtype == object:
             try:
@@ -281,7 +289,9 @@ class Rows:
                     f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
                 ) from error
         is_encoded = isinstance(self.X, NamedBlock)
-        # Encoded rows are already valid, so a placeholder is enough to check their number.
+        # The output of our encoders needs no validation. We pass `check_X_y` a placeholder of the
+        # same length, so that it still compares the numbers of rows in X and y.
+
         X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
         checks = {"multi_output": estimator._is_multi_output, "y_numeric": is_numeric}
         X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)

@@ -22,9 +22,9 @@ from dask.task_spec import List, Task, TaskRef
 C = TypeVar("C")
 
 _PACKAGE = __name__.partition(".")[0].encode()
-# Every thread of a worker imports these modules first, in this order. Two threads that import the
-# modules of a package in different orders can deadlock, which Python resolves by handing one of
-# them a partially initialised module.
+# Before a worker thread runs one of our tasks, it imports these modules in this order. If two
+# threads imported them in different orders they could deadlock, and Python would resolve that by
+# giving one thread a partially initialised module.
 FIRST_IMPORTED = (
     "dask_dml",
     "dask_dml._base.runtime",
@@ -46,13 +46,19 @@ class _Call:
 
 
 def packed_function(function: Callable[..., Any]) -> bytes:
-    """Pickle one of our functions so that it can be unpickled safely during concurrent imports."""
+    """Pickle a function of this package so that unpickling it first imports `FIRST_IMPORTED`.
+
+    The fixed import order makes it safe for several threads to unpickle at the same time.
+    """
     modules = [_Call(import_module, name) for name in FIRST_IMPORTED]
     return pickle.dumps(_Call(operator.getitem, [*modules, function], -1))
 
 
 class _Packer(cloudpickle.Pickler):
-    """A pickler that collects the references to other tasks and replaces each by its index."""
+    """A pickler that writes an index in place of each reference to another task's result.
+
+    The references themselves are collected in ``references``.
+    """
 
     def __init__(self, file: io.BytesIO, reference_type: type[Any]) -> None:
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
@@ -88,11 +94,11 @@ _CALL_PACKED = packed_function(call_packed)
 def pack_call(
     function: Callable[..., Any], arguments: Sequence[Any], reference_type: type[Any]
 ) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
-    """Return a task, as a function and its three arguments, that runs ``function(*arguments)``.
+    """Pack ``function(*arguments)`` into a Dask task tuple: a callable and three arguments.
 
-    Instances of ``reference_type``, at any depth in ``arguments``, stand for the result of the task
-    that their ``key`` names. These references are not pickled, but listed in the last item of the
-    returned tuple, so that Dask can see the task's dependencies.
+    ``arguments`` may contain instances of ``reference_type`` at any depth. Each one stands for the
+    result of the task that its ``key`` attribute names. These references are not pickled. They are
+    listed in the last item of the tuple, so that Dask can see the task's dependencies.
     """
     file = io.BytesIO()
     packer = _Packer(file, reference_type)
@@ -102,7 +108,11 @@ def pack_call(
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:
-    """Return dask collections with the same keys, in which tasks of this package are packed."""
+    """Return equivalent dask collections that a scheduler without this package can run.
+
+    Every task that refers to this package is pickled into bytes, which only the worker unpickles.
+    The keys do not change.
+    """
     lazy: Sequence[Any] = collections
     graphs = {id(graph): graph for graph in (each.__dask_graph__() for each in lazy)}
     tasks = {key: task for graph in graphs.values() for key, task in dict(graph).items()}

@@ -1,4 +1,4 @@
-"""Warnings about the data, issued once per problem and call, in the process that made the call.
+"""Warnings about the data. Each is issued once per call, in the user's own process.
 
 Tasks on workers record values that do not match the training data and report them to the client,
 which issues a single warning for all partitions.
@@ -27,8 +27,8 @@ _MAX_LISTED_COLUMNS = 20
 _LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.")
 
 
-# A function that takes (number of rows, problems by column) for each partition, and returns a
-# warning message for each affected column.
+# The type of a function that turns the problems found in a table into one warning message per
+# column. Its argument has a pair (number of rows, problems by column name) for each partition.
 DescribeFindings: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
 
 # The columns that the current search or cross-validation has already warned about.
@@ -67,7 +67,10 @@ def describe_columns(problems: Mapping[str, str], title: str) -> str:
 
 
 def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
-    """Explain how many rows are treated as missing, and why. ``n_values`` is 0 if unknown."""
+    """Return a message that says how many rows count as missing because they cannot be parsed.
+
+    ``n_values`` is the number of distinct unparsable values, or 0 if that is unknown.
+    """
     values = f"{n_values or ''} values such as {example} cannot be read or have two meanings"
     if n_values == 1:
         values = f"{example} cannot be read or has two meanings"
@@ -79,8 +82,8 @@ class PartitionFindings:
     """Collects per-column problems from all partitions of a table, and issues a single warning.
 
     The warning is issued when every partition has been encoded, or when the table is garbage
-    collected. On a worker, this object is unpickled as a proxy that sends the problems
-    (``findings``) to the client as a Dask event, so they must be plain values such as strings.
+    collected. On a worker, this object is unpickled as a proxy that forwards the problems to the
+    client as a Dask event. The problems must therefore consist of plain values such as strings.
     """
 
     def __init__(self, describe: DescribeFindings) -> None:
@@ -91,7 +94,7 @@ class PartitionFindings:
     def add(
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
-        """Record the findings of one partition. A repeated partition is counted only once."""
+        """Record the problems found in one partition. A recomputed partition counts only once."""
         self._findings.add(partition, n_partitions, n_rows, findings)
 
     def __reduce__(self) -> Any:
@@ -99,16 +102,19 @@ class PartitionFindings:
         return _reopen, (self._call_id, self._findings.describe)
 
     def __dask_tokenize__(self) -> str:
-        return _TOPIC  # A constant token lets Dask deduplicate the encoding of equal rows.
+        # The token is constant, so that encoding the same rows twice gives the same task keys and
+        # Dask does the work only once.
+        return _TOPIC
 
 
-# This process's live `PartitionFindings` by call ID, and the clients subscribed to `_TOPIC`.
+# The live `PartitionFindings` objects of this process, by call ID.
 _collectors: weakref.WeakValueDictionary[str, PartitionFindings] = weakref.WeakValueDictionary()
+# The clients that have already subscribed to the workers' events about data problems.
 _subscribed_clients: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class _Findings:
-    """The state of `PartitionFindings`, and the call site that its warning points to."""
+    """The problems that a `PartitionFindings` has collected, and the location for the warning."""
 
     def __init__(self, describe: DescribeFindings) -> None:
         self._caller, self._warned = _get_call_site(), _warned_columns.get()
@@ -124,7 +130,8 @@ class _Findings:
         with self._lock:
             parts = self._parts.pop(n_partitions, {})
             parts[partition] = n_rows, findings
-            self._parts[n_partitions] = parts  # Reinsert so that the latest one comes last.
+            # Reinserting keeps the most recently used partitioning last, where `warn` looks for it.
+            self._parts[n_partitions] = parts
             is_complete = len(parts) == n_partitions
         if is_complete:
             self.warn()
@@ -134,13 +141,14 @@ class _Findings:
             if not (self._is_open and self._parts):
                 return
             problems = self.describe([*self._parts.popitem()[1].values()])
-            # Without problems so far we keep collecting: `head` may have read only one partition.
+            # If there are no problems so far, we keep collecting. A call such as `head` may have
+            # read only one partition, and a later computation may find problems in the others.
             self._is_open = not problems
         _warn_of_columns(problems, "", self._caller, self._warned)
 
 
 class _FindingsProxy:
-    """A proxy for `PartitionFindings` in another process."""
+    """Stands in for `PartitionFindings` on a worker, and forwards problems to the client."""
 
     def __init__(self, call_id: str, describe: DescribeFindings) -> None:
         self._call_id, self._describe = call_id, describe
@@ -159,7 +167,7 @@ def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _Fi
 
 
 def _subscribe() -> None:
-    """Subscribe the current client to the findings that its workers report."""
+    """Subscribe the current client to the events in which workers report data problems."""
     try:
         client = default_client()
     except ValueError:

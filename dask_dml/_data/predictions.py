@@ -14,10 +14,10 @@ import numpy as np
 
 
 class PredictedSeries(dd.Series):
-    """Predictions that are aligned with a frame, but can also be combined with arrays by position.
+    """A dask Series of predictions that also supports arithmetic and comparisons with arrays.
 
-    Dask cannot compute ``y - series`` if y is an array. Such operations use ``rows`` instead, which
-    holds the same predictions as a dask array.
+    The Series has the index of the input dataframe. Dask cannot compute ``y - series`` if y is an
+    array, so such operations use ``rows``, a dask array that holds the same predictions.
     """
 
     def __init__(self, series: Any, rows: da.Array) -> None:

@@ -1,9 +1,9 @@
 """Loading, moving and recomputing the blocks of a fit on the workers of a cluster.
 
-Blocks stay resident in worker memory if they fit. Otherwise as many as possible stay resident, and
-the rest are streamed, that is, read again in every round. When a worker leaves, Dask recomputes its
-blocks where it can. When a worker stops responding, the fit does not wait for it: other workers
-recompute its blocks from the original files or task graphs.
+If the blocks fit in worker memory, they stay there and are called *resident*. Otherwise as many as
+possible stay resident, and the rest are *streamed*, that is, read again in every round. When a
+worker leaves, Dask recomputes its blocks where it can. When a worker stops responding, the fit does
+not wait for it: other workers recompute its blocks from the original files or task graphs.
 
 The data may also be partitioned vertically into *column parts*, for example one per party. A
 *column block* is the intersection of one column part with one block of rows; see `vertical`.
@@ -51,13 +51,14 @@ from dask_dml.errors import ClusterError
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor
 
-# Maps each column block to the workers that hold it.
+# Maps the index of each column block (see the module docstring) to the workers that hold its data.
 Holders = Mapping[int, Sequence[str]]
-# Submits one task of an attempt, given a function and its arguments. Its keyword arguments are:
+# A callback that submits a Dask task, given a function and its arguments. The task becomes part of
+# an `Attempt`, which is one try at evaluating a group of blocks. The keyword arguments are:
 # - `worker`: where to run the task, by default on the attempt's worker.
 # - `is_owned`: whether the task uses a party's data, so that Dask must not move it.
-# - `name`: numbers that distinguish the tasks of one attempt.
-# - `nbytes`: the size of the arguments, which counts towards the round's traffic.
+# - `name`: integers appended to the task's key, to distinguish the tasks of one attempt.
+# - `nbytes`: the size of the arguments, which is added to the round's count of bytes transferred.
 SubmitTask = Callable[..., Future[Any]]
 
 # Maximum number of seconds that the next round waits for lost blocks to be recomputed.
@@ -65,7 +66,7 @@ RECOMPUTE_S = 10.0
 
 
 class TaskRecord(NamedTuple):
-    """The worker, column blocks and compute time of one task.
+    """A record of one finished task: where it ran, which blocks it evaluated, and for how long.
 
     `blas` names the BLAS library that the task used, or is empty if it used none.
     """
@@ -77,19 +78,21 @@ class TaskRecord(NamedTuple):
 
 
 class _BlockData(NamedTuple):
-    """The location of one column block: the futures of its chunk and its rows in that chunk.
+    """The data of one column block: futures of a Dask chunk, and the block's rows in that chunk.
 
-    If the column block is streamed, ``X`` is a loader instead of a future.
+    A column block that does not fit in memory is streamed: ``X`` is then a function that reads it,
+    instead of a future. Without vertical partitioning, that function also reads ``y`` and the
+    weights, and the values in ``kept`` are recomputed after each read.
 
-    - Without vertical partitioning, the loader also reads ``y`` and the weights, and every `Step`
-      is applied again after each read.
-    - With vertical partitioning, only one column block of each block has ``y`` and ``kept``.
+    With vertical partitioning, several column blocks cover the same rows, and only one of them has
+    ``y`` and ``kept``.
     """
 
     X: Any
     y: Any = None
     sample_weight: Any = None
-    kept: Any = None  # a dict with the results of every `Step` applied so far
+    # A future of the dict of values cached with the block, one for each `Step` applied so far.
+    kept: Any = None
     rows: RowRange = WHOLE
 
     @property
@@ -102,17 +105,19 @@ class _BlockData(NamedTuple):
 
 
 class BlockManager:
-    """Manages the blocks of an executor's data source on the cluster.
+    """Loads the blocks of a fit's data onto the workers, and moves or recomputes them as needed.
 
-    ``placed`` maps each column block to its worker. ``read_with_previous`` contains the streamed
-    blocks that are read in a single operation with the preceding block.
+    - ``placed`` maps each column block (see the module docstring) to its assigned worker.
+    - ``read_with_previous`` is used if the data does not fit in memory. It contains each block that
+      lies in the same chunk as the preceding block, so that a single read loads both.
     """
 
     has_column_parts = False  # whether the data is partitioned vertically
 
     def __init__(self, executor: ClusterExecutor) -> None:
         source = executor.source
-        # A reference cycle would keep the user's data on the cluster until garbage collection.
+        # This is a weak reference, because a reference cycle would keep the user's data on the
+        # cluster until the garbage collector runs.
         self._executor: ClusterExecutor = proxy(executor)
         self._tasks = executor.tasks
         self._client = executor.client
@@ -122,7 +127,8 @@ class BlockManager:
         self._n_blocks = len(source.row_chunks)
         # If the rows are divided among parties, a task may only run on its party's workers.
         self.has_owned_rows = bool(source.columns.block_parties)
-        # Loaders for streaming column blocks. The list is empty if all blocks fit in memory.
+        # For each column block, a function that reads it again in every round if it does not fit in
+        # memory. The list is empty if all blocks fit.
         self._readers: list[BlockLoader] = []
         self._cuts = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         if isinstance(source, DaskSource):
@@ -130,17 +136,18 @@ class BlockManager:
             if not executor.is_resident:
                 load = source.chunk_loaders if self.has_column_parts else source.loaders
                 self._readers = load()
-        # Whether some blocks are streamed as whole rows, rather than one column part at a time.
+        # Whether the data is too large for memory and is not partitioned vertically, so that some
+        # blocks are read again in every round, with all their columns.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
         self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
         self.placed: dict[int, str] = {}
         self._data: list[_BlockData] = []
         self._steps: list[Step] = []
-        # Futures that this run created and that are still referenced.
+        # The futures that this fit has created, tracked so that `release` can free them.
         self._run_futures: WeakSet[Future[Any]] = WeakSet()
         self._serial = itertools.count()
-        # Futures of input data that was already on the cluster before the fit, by key.
+        # Maps Dask keys to the futures of input data that was on the cluster before the fit began.
         self._inputs: dict[Hashable, Future[Any]] = {}
         # Functions that reload a chunk after its worker has died, by chunk number.
         self._loaders: dict[int, BlockLoader] = {}
@@ -152,10 +159,11 @@ class BlockManager:
         return self._columns.in_block(block)[self._columns.target_part]
 
     def choose_worker(self, number: int, worker: str, avoided: Collection[str]) -> str:
-        """Return ``worker``, unless the column block belongs to a party that cannot use it.
+        """Choose a worker for the column block ``number``, preferring ``worker``.
 
-        In that case, return the party's worker with the fewest column blocks. Workers in
-        ``avoided`` are only used if the party has no others.
+        If the block belongs to a party and ``worker`` is not one of that party's workers, return
+        the party's worker with the fewest blocks instead. A party's workers that are in ``avoided``
+        are only used if it has no others.
         """
         if not (party := self._columns.party(number)):
             return worker
@@ -165,10 +173,10 @@ class BlockManager:
         return worker if worker in candidates else min(candidates, key=busy.count, default=worker)
 
     def is_stranded(self, blocks: Collection[int]) -> bool:
-        """Whether any of the blocks has lost its worker and must not be relocated by Dask.
+        """Whether any of the blocks has lost its worker and may only move to certain workers.
 
-        Dask recomputes lost data on an arbitrary worker. But a party's data must stay on that
-        party's workers, and the data of a restricted fit must stay on the permitted workers.
+        Dask would recompute such a block on an arbitrary worker. That is not allowed if the block
+        belongs to a party, or if `dask.annotate` restricts the fit to certain workers.
         """
         return any(map(self._is_stranded, self._list_column_blocks(blocks)))
 
@@ -201,7 +209,8 @@ class BlockManager:
         for chunk, worker in chunk_workers.items():
             wanted = chunks[chunk]
             if chunk in streamed_chunks:
-                # When column parts are streamed separately, y and the weights remain resident.
+                # With vertical partitioning, only X is read again in every round. The target and
+                # the weights stay in memory.
                 wanted = wanted[1:] if self.has_column_parts else ()
             absent = [part for part in wanted if part.key not in self._inputs]
             if absent:
@@ -231,27 +240,30 @@ class BlockManager:
             self.placed[block] = self.placed[block - 1]
 
     def _choose_streamed(self, source: DaskSource) -> set[int]:
-        """Choose which column blocks to stream because they do not fit in memory."""
+        """Return the column blocks that do not fit in memory, and must be read in every round."""
         if not self._readers:
             return set()
         nbytes, together = source.column_block_nbytes, self.read_with_previous
         reads = group_reads(range(len(nbytes)), together)
         largest = max(sum(nbytes[block] for block in read) for read in reads)
         memory_bytes = self._executor.memory_for_blocks(max(largest, source.read_nbytes))
-        # A worker with no memory to spare for resident blocks cannot afford to prefetch either.
+        # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
         self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
         resident = choose_resident(nbytes, self.placed, memory_bytes, together)
         return set(range(len(nbytes))) - resident
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
-        """Choose a worker to load each chunk: the one assigned most of its column blocks."""
+        """Map each chunk to the worker that is assigned the most column blocks from that chunk."""
         placed: dict[int, list[str]] = {}
         for column_block in column_blocks:
             placed.setdefault(self._cuts[column_block].chunk, []).append(self.placed[column_block])
         return {chunk: statistics.mode(workers) for chunk, workers in placed.items()}
 
     def _register_inputs(self, source: DaskSource) -> None:
-        """Record the inputs already on the cluster, and replicate scattered ones if requested."""
+        """Record the futures of input data that is already on the cluster.
+
+        Scattered data cannot be recomputed, so it is replicated if `FaultPolicy.replicas` > 1.
+        """
         self._inputs = {future.key: future for future in futures_of(source.arrays)}
         here = address_of(self._client)
         elsewhere = {address_of(future.client) for future in self._inputs.values()} - {here}
@@ -266,7 +278,8 @@ class BlockManager:
         recipes = monitor.recipe(self._inputs)
         scattered = {key: future for key, future in self._inputs.items() if key not in recipes}
         if scattered:
-            # The monitor must be notified first, or Dask would drop the new replicas as redundant.
+            # The fault monitor must be told to keep the replicas before they are created. Otherwise
+            # Dask's active memory manager would drop them as redundant.
             monitor.keep(scattered, n_replicas)
             workers = list(self._workers_of(""))
             self._client.replicate(list(scattered.values()), n=n_replicas, workers=workers)
@@ -297,13 +310,17 @@ class BlockManager:
         return future
 
     def derive(self, step: Step) -> None:
-        """Apply a step to every block and store the result with the block."""
+        """Compute a `Step`, such as the encoded target, for every block and cache the results."""
         self._steps.append(step)
         for block in range(self._n_blocks):
             self._apply_steps(block, [step])
 
     def _apply_steps(self, block: int, steps: Sequence[Step]) -> None:
-        """Apply steps to a resident block. Streamed blocks repeat all steps on each read."""
+        """Compute the results of ``steps`` for a block, and cache them on the block's worker.
+
+        This does nothing for a block that is not kept in memory, because all steps are applied to
+        such a block each time it is read.
+        """
         column_block = self._get_target_column_block(block)
         for step in steps if self._data[column_block].futures else ():
             parts = self._select_parts(block, step.reads | {"kept"})
@@ -314,7 +331,7 @@ class BlockManager:
     def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
         """Return the block's arguments for `cut_block`: X, y, sample_weight, rows and kept.
 
-        All but the rows are replaced by None unless ``reads`` names them.
+        ``reads`` names the fields that the caller needs. The others, except ``rows``, are None.
         """
         held = self._data[self._get_target_column_block(block)]
         names = held._fields[:4]
@@ -351,7 +368,7 @@ class BlockManager:
         parties = set(filter(None, map(self._columns.party, column_blocks)))
         if not all(set(self._workers_of(party)) - set(avoided) for party in parties):
             return None
-        # Other missing blocks of the same chunks are included, so that each chunk is loaded once.
+        # Also recompute any other lost blocks from the same chunks, so each chunk is loaded once.
         chunks = {self._cuts[column_block].chunk for column_block in column_blocks}
         related = [b for b, cut in enumerate(self._cuts) if cut.chunk in chunks]
         missing, _ = self._list_missing(related, avoided)
@@ -363,7 +380,7 @@ class BlockManager:
         return self._recompute_column_blocks(missing)
 
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
-        """Return an avoided worker that holds the only copy of one of the blocks, or ""."""
+        """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""
         missing, holders = self._list_missing(self._list_column_blocks(blocks), avoided)
         sole_holders = {
             worker
@@ -377,8 +394,8 @@ class BlockManager:
     ) -> tuple[list[int], Holders]:
         """Return the column blocks that must be recomputed, and the workers holding each block.
 
-        A column block must be recomputed if its task failed, if `is_stranded` applies to it, or if
-        only workers in ``avoided`` hold it.
+        A column block must be recomputed if its task failed, if only workers in ``avoided`` hold
+        it, or if it has lost its worker and Dask may not relocate it (see `is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
         resident = {
@@ -393,7 +410,7 @@ class BlockManager:
             if column_block in stranded or any(future.status == "error" for future in futures):
                 return True
             if self._streams_rows and not futures:
-                return False  # any worker can read it
+                return False  # This block is not kept in memory, and any worker can read it.
             return set(holders.get(column_block) or (self.placed[column_block],)) <= set(avoided)
 
         return list(filter(is_missing, column_blocks)), holders
@@ -401,7 +418,8 @@ class BlockManager:
     def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
         """Recompute column blocks where possible, and return the ones that were recomputed."""
         if self._streams_rows:
-            # The remaining workers have no memory to spare, so these blocks become streamed.
+            # The remaining workers have no memory to spare, so from now on these blocks are read
+            # again in every round.
             recomputed = {b for b in column_blocks if self._data[b].futures}
             for block in recomputed:
                 self._data[block] = _BlockData(self._readers[block])
@@ -482,7 +500,7 @@ class BlockManager:
         return moved
 
     def _copy(self, column_block: int, worker: str) -> None:
-        """Copy a column block to its assigned worker. ``worker`` currently holds its chunk."""
+        """Copy a column block from ``worker``, which holds its chunk, to its assigned worker."""
         held = self._data[column_block]
         if not isinstance(held.X, Future):
             return
@@ -520,17 +538,17 @@ class BlockManager:
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
     ) -> tuple[Sequence[tuple[Node, Any]], Sequence[TaskRecord], int]:
-        """Combine the results of the tasks that `submit` created for some blocks.
+        """Unpack the results of the tasks that `submit` created for the blocks ``numbers``.
 
-        Returns the partial sums as `TreeSum` nodes, a record of each task, and the number of bytes
-        transferred.
+        Returns the partial sums to be added to a `TreeSum`, a `TaskRecord` for each task, and the
+        number of bytes transferred.
         """
         (result,) = results
         record = TaskRecord(result.worker, tuple(numbers), result.busy_s, result.blas)
         return result.nodes, [record], result.nbytes
 
     def keys(self) -> Sequence[BlockKeys]:
-        """Return each block's location in worker memory, for data without column parts."""
+        """Return the Dask keys and row range of each block. Not for vertically partitioned data."""
         return [BlockKeys(number, held.keys, held.rows) for number, held in enumerate(self._data)]
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
@@ -558,10 +576,11 @@ def _evaluate_shard(
     steps: Sequence[Sequence[Step]],
     n_ahead: int,
 ) -> ShardResult[Any]:
-    """Evaluate a query on the blocks of a shard, prefetching streamed blocks in the background.
+    """Evaluate a query on a shard, which is the group of blocks that one task processes.
 
-    ``held`` contains a loader for each streamed block, and the arguments of `cut_block` for each
-    resident block. ``steps`` contains the steps to apply to each streamed block after reading it.
+    If block ``numbers[i]`` is in memory, ``held[i]`` contains its arguments for `cut_block`.
+    Otherwise ``held[i]`` is a function that reads the block, and ``steps[i]`` is applied after
+    reading it. Up to ``n_ahead`` blocks are prefetched in the background.
     """
     blocks = (
         source if callable(source) else cut_block(number, *source)
@@ -593,10 +612,11 @@ def join_graphs(
     keys: Iterable[Hashable],
     recipes: Mapping[Hashable, Mapping[Hashable, Any]],
 ) -> dict[Hashable, Any] | None:
-    """Build a self-contained graph for ``keys`` from the local graph and the scheduler's tasks.
+    """Build a task graph that computes ``keys`` without using any data persisted on the cluster.
 
-    ``recipes`` maps keys of persisted data to the graphs that compute them. Returns None if a
-    required task is in neither, or can only be run by the scheduler.
+    ``graph`` holds the tasks known to the client. ``recipes`` maps the key of each persisted input
+    to the graph that computed it, as fetched from the scheduler. Returns None if a required task is
+    in neither mapping, or if only the scheduler can run it.
     """
     joined: dict[Hashable, Any] = {}
     pending = list(keys)

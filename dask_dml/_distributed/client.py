@@ -21,8 +21,8 @@ from dask_dml._compat.distributed import in_loop, is_connected
 
 T = TypeVar("T")
 
-# Exceptions raised when the scheduler rejects plugins, lacks a package or is unreachable, or when
-# the client is closed.
+# The exceptions that a call to the scheduler may raise. Possible causes are that the scheduler
+# rejects plugins, lacks a package or is unreachable, or that the client is closed.
 SCHEDULER_ERRORS = (ImportError, AttributeError, ValueError, TypeError, RuntimeError, OSError)
 
 
@@ -52,8 +52,8 @@ def worker_folder() -> Path:
 def import_on_scheduler(client: Client, module: str) -> Any:
     """Import a module on the scheduler, in a background thread.
 
-    Otherwise the import would happen during unpickling and block the scheduler's event loop for
-    seconds. When this is called from the client's event loop, the result must be awaited.
+    Without this, the scheduler would import the module while unpickling a message, which blocks its
+    event loop for seconds. If called from the client's event loop, the result must be awaited.
     """
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
 

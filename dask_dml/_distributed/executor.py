@@ -53,24 +53,25 @@ from dask_dml.errors import ClusterError, DaskDMLError
 A = TypeVar("A", bound=Summable)
 S = TypeVar("S")
 
-# Fraction of worker memory available for resident blocks. Dask spills to disk above 0.6.
+# Fraction of a worker's memory that may be used to keep blocks. Dask spills to disk above 0.6.
 RESIDENT_FRACTION = 0.5
 # Baseline memory of a worker process that has loaded this package and its compiled kernels.
 _PROCESS_BYTES = 450_000_000
-# While a table partition is read, it exists three times: as file content, as a dataframe and in
-# encoded form.
+# Reading a partition of a table needs memory for this many copies of it: the file content, the
+# dataframe and the encoded features.
 _COPIES_READ = 3
-# Results larger than this are summed on the workers if there are more than `_FEW_SHARDS` shards.
+# If a round has more than `_FEW_SHARDS` tasks and each result is larger than `_LARGE_BYTES`, the
+# results are summed on the workers, and only the total is sent to the client.
 _LARGE_BYTES = 4 * 1024 * 1024
 _FEW_SHARDS = 2
-# `chain` splits its pass over the blocks into at least this many rounds. More rounds add overhead,
-# while fewer rounds mean more repeated work when a worker is lost.
+# `ClusterExecutor.chain` splits its sequential pass over the blocks into at least this many rounds.
+# More rounds add overhead, while fewer rounds mean more repeated work when a worker is lost.
 _CHAIN_ROUNDS = 16
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
-# With vertical partitioning, each shard sends a gradient of n_columns values. To keep that traffic
-# small next to the per-row scores, a worker gets at most n_rows / (_GRADIENT_ROWS * n_columns)
-# shards.
+# Limits the number of tasks when the data is partitioned vertically. Each task sends a gradient of
+# n_columns values, and this traffic should stay small compared with the n_rows raw predictions.
+# Each worker therefore gets at most n_rows / (_GRADIENT_ROWS * n_columns) tasks per round.
 _GRADIENT_ROWS = 5
 
 
@@ -78,7 +79,7 @@ class ClusterExecutor(Executor):
     """Evaluates queries on a Dask cluster.
 
     - ``client``: a synchronous client. The executor waits for workers that are still starting.
-    - ``run_id``: included in the key of every task.
+    - ``run_id``: an identifier for this fit, which is included in the key of every task.
     - ``policy``: how to handle workers that stop responding, die or leave.
     - ``expected_rounds``: blocks are only moved if the move pays off within this many rounds.
 
@@ -101,12 +102,13 @@ class ClusterExecutor(Executor):
         self._is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
         self._column_block_nbytes = [max(nbytes, 1.0) for nbytes in source.column_block_nbytes]
-        # Column blocks by party. The empty name stands for data that belongs to no party.
+        # Maps each party to the indices of its blocks. Blocks without a party are listed under "".
         self._blocks_of: dict[str, list[int]] = {}
         for number in range(len(self._column_block_nbytes)):
             self._blocks_of.setdefault(self._columns.party(number), []).append(number)
         self._speeds = WorkerSpeeds(self._column_block_nbytes, expected_rounds)
-        # Durations of earlier rounds, and the size of the latest result, by query label.
+        # For each kind of query (`Query.label`), we record the durations of its earlier rounds and
+        # the size of its latest result.
         self._rounds_s: dict[str, list[float]] = {}
         self._n_rounds_so_far = 0
         self._result_nbytes: dict[str, int] = {}
@@ -189,9 +191,9 @@ class ClusterExecutor(Executor):
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
         """Pass ``state`` through all blocks in order, calling ``function(state, block)`` on each.
 
-        Each round covers consecutive blocks on one worker, and the state moves directly between
-        workers. Each worker keeps its latest state, so that Dask only has to repeat a few blocks if
-        a worker is lost.
+        The pass is split into rounds, each covering consecutive blocks on one worker. The state is
+        sent directly from one worker to the next. Each worker keeps the last state that it
+        computed, so that Dask only has to repeat a few blocks if a worker is lost.
         """
         passed: Any = state
         latest_states: dict[str, Any] = {}
@@ -216,7 +218,7 @@ class ClusterExecutor(Executor):
 
     @contextmanager
     def open_network(self, transport: str) -> Iterator[ClusterNetwork]:
-        """Open the network for asynchronous or peer-to-peer training: one peer per thread."""
+        """Open a network for asynchronous or peer-to-peer training. Each thread is one peer."""
         if not self.monitor.is_watching:
             raise ClusterError(
                 "asynchronous training needs the fault monitor on the scheduler to keep track of "
@@ -258,8 +260,11 @@ class ClusterExecutor(Executor):
         return True
 
     def _compute_memory_budgets(self) -> dict[str, float]:
-        """Return each worker's byte budget for resident blocks: at least 1, or inf if unlimited."""
-        # Reading a table partition takes extra memory, since it is larger than the encoded block.
+        """Return how many bytes of blocks each worker may keep in memory.
+
+        The value is always at least 1, and is inf for a worker without a memory limit.
+        """
+        # Reserve memory for reading a partition of a table, which is larger before it is encoded.
         read_nbytes = 0.0 if self._is_on_cluster else self.source.read_nbytes
         in_use = _PROCESS_BYTES + _COPIES_READ * read_nbytes if read_nbytes else 0.0
         return {
@@ -268,8 +273,9 @@ class ClusterExecutor(Executor):
         }
 
     def memory_for_blocks(self, read_nbytes: float) -> dict[str, float]:
-        """Return each worker's byte budget for resident blocks when the rest are streamed.
+        """Return how many bytes of blocks each worker may keep, if not all blocks fit in memory.
 
+        Memory is reserved for the remaining blocks, which are read again in every round.
         ``read_nbytes`` is the size of the largest single read.
         """
         # The factor 2 is there because a prefetched block exists in both raw and encoded form, and
@@ -282,12 +288,12 @@ class ClusterExecutor(Executor):
         }
 
     def _available_threads(self) -> dict[str, int]:
-        """Return the thread count of each available worker, or of all if none is available."""
+        """Return the thread count of each available worker. If there is none, use all workers."""
         threads = self.workers.threads
         return {w: n for w, n in threads.items() if w not in self._unavailable} or threads
 
     def choose_workers(self, holders: Holders) -> dict[int, str]:
-        """Choose a worker for each column block, given the workers that hold it."""
+        """Assign each column block to a worker, preferring the ``holders`` that already have it."""
         capacity = self._speeds.capacity(self._available_threads(), self.blocks.placed)
         worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
         room_bytes = self._compute_memory_budgets() if self.is_resident else {}
@@ -320,9 +326,10 @@ class ClusterExecutor(Executor):
         return not is_uneven or self.choose_workers(holders) == placed
 
     def _cut_shards(self, max_per_thread: int) -> list[Shard]:
-        """Group each worker's blocks into shards for the next round.
+        """Divide each worker's blocks into shards, which are groups evaluated by one task each.
 
-        With vertical partitioning, a block is assigned to the worker that holds its target.
+        With vertical partitioning, a block of rows is spread over several workers. It then counts
+        as belonging to the worker that holds its target values.
         """
         columns, placed = self._columns, self.blocks.placed
         limits = self.workers.memory_limits() if self.is_resident else None
@@ -330,8 +337,8 @@ class ClusterExecutor(Executor):
         if self.parts is not None:
             max_shards = max(sum(self.source.row_chunks) // (_GRADIENT_ROWS * columns.edges[-1]), 1)
             counts = {worker: min(n_shards, max_shards) for worker, n_shards in counts.items()}
-        # A worker that serves two parties gets separate shards for each, because if it dies, there
-        # may be no other worker that is allowed to hold the data of both.
+        # Blocks of different parties never share a shard, even on the same worker. If that worker
+        # died, there might be no other worker that is allowed to hold the data of both parties.
         groups = self._blocks_of.values() if self.parts is None else [range(len(self.block_nbytes))]
         shards: list[Shard] = []
         for blocks in groups:
@@ -349,7 +356,8 @@ class ClusterExecutor(Executor):
             nbytes = sum(self._column_block_nbytes[block] for block in record.column_blocks)
             done[worker] = done.get(worker, 0.0) + nbytes
         threads = self.workers.threads
-        # A worker that only evaluated targets processed no feature bytes, so its speed is unknown.
+        # Speed is measured in bytes of features per second, so it cannot be measured for a worker
+        # that processed only target values.
         measured = {w: nbytes / max(busy_s[w], 1e-9) for w, nbytes in done.items() if nbytes}
         thread_s = {worker: busy / threads.get(worker, 1) for worker, busy in busy_s.items()}
         self._speeds.learn(measured, round_.overtaken, threads, max(thread_s.values(), default=0.0))
@@ -358,7 +366,11 @@ class ClusterExecutor(Executor):
     def _prepare_rpc(
         self, query: Query[Any], shards: Sequence[Shard]
     ) -> Callable[[], RPCResult] | None:
-        """Return a function that runs the round by RPC, or None if the round needs tasks."""
+        """Return a function that runs the round by calling the workers instead of using Dask tasks.
+
+        Such remote procedure calls (RPCs) have less overhead. Returns None if the round is not
+        suitable for them.
+        """
         times_s = self._rounds_s.get(query.label)
         is_whole = self.is_resident and self.parts is None
         if not times_s or not is_whole or query.is_collective:
@@ -390,11 +402,12 @@ class ClusterExecutor(Executor):
         Returns the fault events that occurred since the previous round.
         """
         earlier = self._rounds_s.setdefault(kind, [])
-        # Suspect workers are read before the events, so that the log has an event for each of them.
+        # Read the set of unavailable workers before reading the fault events. In this order, every
+        # unavailable worker is sure to have an event that explains why.
         unavailable = self.monitor.unavailable
         self.log.read_monitor()
-        # A worker whose blocks were evaluated by others may be dead even though its event has not
-        # arrived yet. In that case the cached list of workers cannot be trusted.
+        # If a worker was assigned blocks but returned no result, it may have died without the fault
+        # monitor having reported it yet. In that case the cached list of workers cannot be trusted.
         all_contributed = set(self.blocks.placed.values()) <= {
             each.worker for each in round_.records
         }
@@ -415,7 +428,8 @@ class ClusterExecutor(Executor):
             self._report_departure(worker, round_)
         n_moved = 0
         if not is_unchanged:
-            # Paused workers can still send their blocks to others, but suspects may be unable to.
+            # Only workers that the fault monitor marks as unavailable are avoided as sources of
+            # blocks. A worker that is merely paused can still send its blocks to others.
             n_moved = self.blocks.rebalance(unavailable & current.keys())
         if n_moved and not gone and not arrived:
             names = ", ".join(sorted(unusable)) or "none"
@@ -435,7 +449,7 @@ class ClusterExecutor(Executor):
         return self.log.take_events(extra_s, self.workers.newcomers)
 
     def _count_blocks(self, worker: str) -> int:
-        """Count the blocks for which a worker holds at least one column block."""
+        """Count the blocks of rows that are assigned to a worker, wholly or in part."""
         placed = self.blocks.placed.items()
         return len({self._columns.block(block) for block, at in placed if at == worker})
 

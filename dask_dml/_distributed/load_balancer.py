@@ -1,13 +1,13 @@
 """Assigns blocks to workers, based on the size of each block and the speed of each worker.
 
-Speeds are measured in every round, in bytes of blocks per second per thread. If a speculative copy
-of a shard finishes first, the original worker is assigned the speed it would have needed to keep
-up. The estimate for a worker without blocks rises a little after each round, so that the worker
-eventually gets another chance.
+Speeds are measured in every round, in bytes of blocks per second per thread. If a worker is so slow
+that a speculative copy of its task finishes first, its speed is estimated as if it had finished at
+that same moment. The estimate for a worker without blocks rises a little after each round, so that
+the worker eventually gets another chance.
 
 Timings of a single short round are too noisy to justify moving blocks. However, a worker that lost
 blocks because of a transient delay should get them back. Every move is therefore *reviewed*: speeds
-are averaged over a few seconds of short rounds, and the placement is checked once more.
+are averaged over a few seconds of short rounds, and the assignment of blocks is checked once more.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from dask_dml._engine.residency import group_reads
 TOLERANCE = 1.05
 # A worker's estimated speed is clipped to within this factor of the median.
 _MAX_RATIO = 20.0
-# Replaces `_MAX_RATIO` in rounds shorter than `UNEVEN_S`, whose timings are mostly noise.
+# The tighter limit that replaces `_MAX_RATIO` in rounds shorter than `UNEVEN_S` seconds, because
+# the timings of such rounds are mostly noise.
 _MAX_RATIO_SHORT = 2.0
 # Factor by which the estimated speed of a worker without blocks grows per round.
 _IDLE_SPEED_GROWTH = 1.2
@@ -32,19 +33,23 @@ _IDLE_SPEED_GROWTH = 1.2
 # it would with perfectly balanced loads.
 _UNEVEN = 1.4
 UNEVEN_S = 0.5
-# After blocks have moved, the placement is checked again ("reviewed") once rounds shorter than
-# `UNEVEN_S` add up to this many seconds.
+# After blocks have been moved, worker speeds are averaged over this many seconds of short rounds
+# (those under `UNEVEN_S`). The load balance is then checked again.
 _REVIEW_S = 3.0
-# A review uses this threshold instead of `_UNEVEN`, because averaged speeds are less noisy.
+# The imbalance that triggers rebalancing when speeds have been averaged over several rounds. It is
+# lower than `_UNEVEN`, the threshold for a single round, because averages are less noisy.
 _UNEVEN_REVIEWED = 1.12
-# The speed assumed before the first round, in bytes per second, and the rounds of a typical fit.
+# The worker speed that is assumed until one has been measured, in bytes per second.
 _INITIAL_SPEED = 1e9
+# The number of rounds in a typical fit.
 USUAL_ROUNDS = 20
-# Target duration of a shard, chosen to dwarf the few milliseconds of overhead per task. More than 4
-# shards per thread would barely reduce the work that must be repeated when a worker is lost.
+# Target duration of a shard, which is the group of blocks that one task evaluates. Half a second
+# makes the few milliseconds of overhead per task negligible.
 _SHARD_S = 0.5
+# Maximum number of tasks per thread in a round. More would barely reduce the work that must be
+# repeated when a worker is lost.
 MAX_SHARDS = 4
-# Maximum fraction of a worker's memory that the blocks of one shard may occupy.
+# Maximum fraction of a worker's memory that the blocks of one task may occupy.
 _SHARD_MEMORY = 1 / 16
 
 
@@ -61,8 +66,8 @@ def assign_blocks(
     - ``block_nbytes``: size of each block in bytes.
     - ``capacity``: speed of each worker, in any unit. Bytes are assigned in proportion to it.
     - ``holders``: the workers that already hold each block.
-    - ``worth``: the break-even number of bytes to transfer per byte of load removed from the
-      busiest worker, at a capacity of 1. It equals remaining rounds * network bandwidth /
+    - ``worth``: how many bytes are worth transferring to take one byte of load off the busiest
+      worker, if that worker has a capacity of 1. It equals remaining rounds * network bandwidth /
       evaluation speed. It is positive, and infinite if moving is free.
 
     Returns a mapping from blocks to workers.
@@ -77,7 +82,8 @@ def assign_blocks(
     def busy(worker: str, more: float = 0.0) -> float:
         return (load[worker] + more) / capacity[worker]
 
-    # Blocks with few holders are assigned first. Blocks with many can then fill the remaining gaps.
+    # Blocks that few workers hold are assigned first, since they leave the least choice. Blocks
+    # that many workers hold can then even out the load.
     held = {b for b in range(len(block_nbytes)) if set(holders.get(b, ())) & set(capacity)}
     for block in sorted(held, key=lambda b: (len(holders[b]), b)):
         candidates = [w for w in capacity if w in holders[block]]
@@ -94,7 +100,7 @@ def assign_blocks(
     sent = dict.fromkeys(capacity, 0.0)
     best, best_saving = dict(placed), 0.0
     # A single move may save nothing, for example if two workers are equally busy. We therefore
-    # simulate a sequence of moves and keep the prefix that saves the most time.
+    # simulate a sequence of moves, and keep the assignment from the step that saved the most time.
     while busy(busiest := max(capacity, key=busy)) > TOLERANCE * fair:
         move = _find_best_move(block_nbytes, capacity, placed, load, busiest)
         if move is None:
@@ -123,7 +129,7 @@ def count_loads(placed: Mapping[int, str], block_nbytes: Sequence[float]) -> dic
 def limit_capacity(
     capacity: Mapping[str, float], room_bytes: Mapping[str, float], total_bytes: float
 ) -> dict[str, float]:
-    """Reduce the capacity of workers whose memory cannot hold their share of the blocks.
+    """Lower the speeds in ``capacity`` so that no worker is assigned more than its memory holds.
 
     Blocks that Dask spills to disk are read back in every round, which costs more than waiting for
     a slow worker. If total memory is insufficient, blocks are assigned in proportion to memory.
@@ -143,14 +149,16 @@ def limit_capacity(
 def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> dict[int, str]:
     """Split blocks among workers so that each gets bytes in proportion to its ``quota``.
 
-    Each worker gets consecutive blocks, because `TreeSum` can merge the sums of adjacent blocks.
+    Each worker gets consecutive blocks, because it can then add up their results before sending
+    them; see `TreeSum`.
     """
     workers, boundaries = list(quota), list(accumulate(quota.values()))
     scale = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
     placed = {}
     done = 0.0
     for block, size in nbytes.items():
-        # Each block goes to the worker whose byte range contains the block's midpoint.
+        # Picture the blocks laid end to end, and that line divided into one interval per worker.
+        # Each block goes to the worker whose interval contains the block's midpoint.
         middle = scale * (done + size / 2)
         placed[block] = workers[min(bisect_left(boundaries, middle), len(workers) - 1)]
         done += size
@@ -186,9 +194,9 @@ def cut_shards(
     per_worker: Mapping[str, int],
     read_with_previous: Collection[int] = (),
 ) -> list[tuple[str, tuple[int, ...]]]:
-    """Split each worker's blocks into shards, the units of scheduling.
+    """Split each worker's blocks into shards, which are groups evaluated by one task each.
 
-    Each shard is a run of the worker's blocks in order, and a worker's shards are similar in size.
+    The blocks stay in order, and the shards of one worker are similar in size.
 
     - ``placed``: the worker of each block.
     - ``per_worker``: the maximum number of shards for each worker.
@@ -219,8 +227,8 @@ def cut_shards(
 class WorkerSpeeds:
     """Running estimates of the speed of each worker in a cluster.
 
-    ``expected_rounds`` is the number of rounds in which moving a block must pay off. A fit that has
-    already run longer than that is assumed to run as many rounds again.
+    A block is only moved if the time saved in the remaining rounds outweighs the transfer. We
+    assume that ``expected_rounds`` rounds remain, or as many as have already run if that is more.
     """
 
     def __init__(self, block_nbytes: Sequence[float], expected_rounds: int = USUAL_ROUNDS) -> None:
@@ -228,10 +236,12 @@ class WorkerSpeeds:
         self._expected_rounds = expected_rounds
         self._speed: dict[str, float] = {}
         self._tried: set[str] = set()
-        # Speeds measured in short rounds since the last move, and the time left until its review.
+        # Each worker's measured speeds in the short rounds since blocks were last moved.
         self._since_move: dict[str, list[float]] = {}
+        # Seconds of short rounds that remain until `_review` averages those speeds.
         self._review_in_s = math.inf
-        self._has_mean_speeds = False  # true for one round after `_review` has averaged the speeds
+        # Whether the current speeds are such averages. This is true for one round at a time.
+        self._has_mean_speeds = False
 
     def learn(
         self,
@@ -243,8 +253,8 @@ class WorkerSpeeds:
         """Update the estimates after a round whose busiest worker took ``busy_s`` seconds.
 
         - ``measured``: the speed of each worker that evaluated blocks.
-        - ``overtaken``: workers that lost the race against a speculative copy of their shard, each
-          with an upper bound on its speed.
+        - ``overtaken``: workers that were so slow that a speculative copy of their task finished
+          first, each with an upper bound on its speed.
         - ``workers``: all current workers.
         """
         typical = self._typical(workers, 0.0)
@@ -266,9 +276,9 @@ class WorkerSpeeds:
             self._review(measured, busy_s)
 
     def note_move(self) -> None:
-        """Record that blocks were moved, and check the placement again after `_REVIEW_S`."""
-        # A move that results from such a check is not checked again. Otherwise a block that is slow
-        # on every worker would be moved forever.
+        """Record that blocks were moved, so that the load balance is checked again shortly."""
+        # If this move was itself the result of a follow-up check, no further check is scheduled.
+        # Otherwise a block that is slow on every worker would be moved forever.
         if not self._has_mean_speeds:
             self._since_move, self._review_in_s = {}, _REVIEW_S
 
@@ -294,7 +304,7 @@ class WorkerSpeeds:
         }
 
     def worth(self, n_rounds_so_far: int, bandwidth: float) -> float:
-        """Return the break-even number of bytes to transfer per byte of load removed.
+        """Return how many bytes are worth transferring to take one byte of load off a worker.
 
         A block is transferred once, at ``bandwidth`` bytes per second, but the time saved by moving
         it recurs in every remaining round. The result is the ``worth`` argument of `assign_blocks`.
@@ -309,10 +319,11 @@ class WorkerSpeeds:
         max_per_thread: int = MAX_SHARDS,
         memory_bytes: Mapping[str, int] | None = None,
     ) -> dict[str, int]:
-        """Choose the number of shards for each worker: up to ``max_per_thread`` in long rounds.
+        """Choose into how many shards (tasks) to divide each worker's blocks.
 
-        To be retried elsewhere, a shard must fit into another worker's memory next to that worker's
-        own blocks. Shards are therefore kept small relative to ``memory_bytes``.
+        Short rounds use one shard per thread, and longer rounds up to ``max_per_thread``. More are
+        used if needed to keep each shard small relative to ``memory_bytes``. This ensures that a
+        failed shard can be retried on another worker, which must also hold its own blocks.
         """
         counts = {}
         for worker, load in count_loads(placed, self._block_nbytes).items():

@@ -1,11 +1,13 @@
-"""Decides whether to move data before a fit: to the driver, or from column parts to whole rows.
+"""Decides whether to move the data before a fit. Two kinds of move are considered.
 
-Communicating with a cluster adds a few tenths of a second to any fit, and a small problem is solved
-locally in less time. The data keeps its block boundaries, so the result is bit-for-bit identical.
+Small data may be fetched into this process. Communicating with a cluster adds a few tenths of a
+second to any fit, and a small problem is solved locally in less time. The data keeps its block
+boundaries, so the result is bit-for-bit identical.
 
-Most solvers are fastest on whole rows, and Newton's method requires them. Joining vertically
-partitioned data into whole rows moves it once, whereas leaving it in place means sending scores and
-residuals in every round. The choice depends on the size of the data and on the workers' memory.
+Data that is split by columns (partitioned vertically) may be joined into whole rows. Most solvers
+are fastest on whole rows, and Newton's method requires them. Joining moves the data once, whereas
+leaving it in place means sending raw predictions and residuals in every round. The choice depends
+on the size of the data and on the workers' memory.
 """
 
 from __future__ import annotations
@@ -45,23 +47,24 @@ logger = logging.getLogger(__name__)
 # Default of ``dml.small-bytes``, the size up to which data is fetched and fitted locally. Fetching
 # this much takes 0.07 s on a 1 Gb/s network, and fitting it takes about as long.
 _SMALL_BYTES = "8 MB"
-# Timeout for fetching, in seconds. After it, the fit runs on the cluster, which tolerates slow
-# workers.
+# Timeout for fetching a small dataset into this process, in seconds. If it expires, the fit runs on
+# the cluster instead, where slow workers can be worked around.
 _FETCH_S = 5.0
 # Typical number of rounds of a gradient-based solver.
 _ROUNDS = 50
-# Bytes sent per row and round if columns stay partitioned: one score and one residual.
+# If the data stays split by columns, workers exchange this many bytes per row in every round: one
+# raw prediction and one residual.
 _ROW_BYTES = 16
-# Fraction of worker memory that the data may occupy while its column parts are being joined.
+# Fraction of worker memory that column-partitioned data may occupy while it is joined into rows.
 _RESIDENT_FRACTION = 0.35
-# Fraction of a worker's memory that one streamed block of whole rows may occupy. It is small
-# because further blocks are prefetched at the same time.
+# If the data does not fit in memory, it is read one block at a time. One block with all its columns
+# may take this fraction of a worker's memory. It is small because further blocks are prefetched.
 _READ_FRACTION = 0.1
 
 
 @dataclass(frozen=True, eq=False)
 class FetchedSource(WholeRows):
-    """Blocks that were fetched into this process; see `Source`."""
+    """A data `Source` whose blocks were fetched from the cluster into this process."""
 
     blocks: list[RawBlock]
     feature_names: tuple[str, ...]
@@ -76,9 +79,12 @@ class FetchedSource(WholeRows):
 def load_into_this_process(source: Source) -> Source | None:
     """Load a small dataset into this process, so that the fit can skip the cluster.
 
-    Returns None if there is no cluster, if the data is large, belongs to parties or is partitioned
-    vertically, if `dask.annotate` restricts the fit or the data to certain workers, or if fetching
-    the data fails.
+    Returns None, so that the fit runs as usual, in any of these cases:
+
+    - there is no cluster;
+    - the data is large, belongs to parties or is partitioned vertically;
+    - `dask.annotate` restricts the fit or the data to certain workers;
+    - fetching the data fails.
     """
     limit_bytes = read_setting("dml.small-bytes", _SMALL_BYTES, parse_bytes)
     client = None if is_in_task() else current_client()
@@ -121,10 +127,11 @@ class Fleet(NamedTuple):
 
 
 class Arrangement(NamedTuple):
-    """The decision whether to join column parts into whole rows, and the reason for it.
+    """The decision whether to join data that is split by columns into whole rows.
 
-    `is_recut` is true if the rows must be rechunked, because there are too few chunks to keep all
-    workers busy.
+    - ``is_together``: whether to join the columns.
+    - ``is_recut``: whether to rechunk the rows, because too few chunks would leave workers idle.
+    - ``why``: the reason for the decision, for use in messages.
     """
 
     is_together: bool
@@ -176,7 +183,10 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
 
 
 def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> Fleet:
-    """Describe the cluster once it has a worker, or this process if ``client`` is None."""
+    """Return the number of workers and their smallest memory limit, waiting for the first worker.
+
+    If ``client`` is None, this process counts as the only worker, and its free memory as the limit.
+    """
     if client is None:
         return Fleet(1, float(free_memory_bytes()))
     workers = WorkerRegistry(client, patience_s)

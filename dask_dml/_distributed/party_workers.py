@@ -41,7 +41,7 @@ class PartyTasksPlugin(SchedulerPlugin):
     idempotent = True
 
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
-        """Add a new worker to the restrictions of its parties' tasks, so Dask can schedule them."""
+        """Allow a new worker to run the existing tasks of every party that it belongs to."""
         identities = {address: state.identity() for address, state in scheduler.workers.items()}
 
         @functools.cache

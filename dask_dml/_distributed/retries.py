@@ -3,22 +3,24 @@
 A round is divided into shards, which are groups of blocks, and each shard is first attempted by one
 worker. `RoundRecovery` schedules another attempt on a different worker when
 
-- the first worker is suspect, paused or about to be lost;
-- the first worker is a straggler: three quarters of the round are done or a worker is idle, and the
-  shard has taken 1.5 times the median duration plus the time needed to transfer its blocks;
+- the first worker is unresponsive, paused or about to be lost;
+- the first worker is a straggler, meaning that the shard has taken 1.5 times the median duration
+  plus the time needed to transfer its blocks. This only applies once three quarters of the round
+  are done or another worker is idle;
 - the first worker has died. `FaultPolicy.retries` limits the number of these attempts.
 
 The first result for a block is used, and later ones are discarded. After the round,
 `ClusterExecutor._redistribute` permanently reassigns the blocks of lost workers.
 
 A *poison block* kills any worker that evaluates it, for example by using too much memory. To
-identify it, a shard is split after two deaths, and each block is retried in isolation on an idle
-worker. Because workers may also die for unrelated reasons, these retries wait until no worker has
-died for a moment. A block is declared poison if `FaultPolicy.poison_deaths` workers died on it in
-succession, and the last of them was running nothing else and was the only worker to die.
+identify such a block, a shard is split once two workers have died on it, and each of its blocks is
+retried in isolation on an idle worker. Because workers may also die for unrelated reasons, these
+retries wait until no worker has died for a moment. A block is declared poison once
+`FaultPolicy.poison_deaths` workers have died on it in succession. The last of these deaths must be
+unambiguous: the worker was running nothing else, and no other worker died at about the same time.
 
-In a collective query, such as peer-to-peer training, the shards depend on each other, so blocks
-cannot be isolated. Only the retry limit applies there.
+In some queries, such as peer-to-peer training, all shards must run together, so blocks cannot be
+isolated. Only the retry limit applies to those queries.
 
 References
 ----------
@@ -39,32 +41,37 @@ from dask_dml._distributed.faults.policy import FaultPolicy
 _QUORUM = 0.75
 # A task that is late by fewer seconds than this is not worth a speculative copy.
 _STRAGGLER_S = 0.5
-# Seconds without any worker death before a block is retried in isolation. Deaths that are closer
-# together than this may have a common cause other than the block.
+# A block that may be killing workers is retried on its own only after no worker has died for this
+# many seconds. Deaths that are closer together may have a common cause other than the block.
 REST_S = 2.0
-# Deaths within this many seconds count as one, because Dask may have moved the task to a worker
-# that was already dead.
+# Worker deaths within this many seconds count as one when we decide whether a block is killing
+# workers, because Dask may have moved the block's task to a worker that was already dead.
 _SIMULTANEOUS_S = 0.25
-# A task failure may be reported before the worker death that caused it, so retries wait this long.
+# Seconds to wait before retrying a failed task. If a worker's death caused the failure, the report
+# of that death may arrive slightly later than the failure itself.
 SETTLE_S = 0.1
-# A shard is split after this many deaths, or sooner if `FaultPolicy.poison_deaths` is low.
+# After this many workers have died on the same group of blocks, each block is retried separately to
+# find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
 
-# A shard number and an attempt number.
+# Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
 AttemptKey = tuple[int, int]
 
 
 @dataclass(slots=True)
 class Attempt:
-    """One attempt to evaluate a shard. `worker` is its current worker, which Dask may change."""
+    """One attempt to evaluate a shard, which is a group of blocks, on a worker.
+
+    ``worker`` is updated if Dask moves the task to another worker.
+    """
 
     shard: int
     number: int
     blocks: tuple[int, ...]
     worker: str
     started_s: float
-    # The kind of fault event that reports this attempt, and the reason for the attempt. Both are
-    # empty for a shard's first attempt.
+    # For a retry or speculative copy, the `FaultEvent.kind` under which it is reported and the
+    # reason why it was needed. Both fields are empty for a shard's first attempt.
     kind: str = ""
     reason: str = ""
     ended_s: float = math.inf
@@ -77,11 +84,11 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The decision to stop the fit because a block is poison or has exhausted its retries."""
+    """The decision to stop the fit, because a block keeps killing workers or is out of retries."""
 
-    kind: str  # kind of the fault event
+    kind: str  # the `FaultEvent.kind` to report: "poison-block" or "retries-exhausted"
     blocks: tuple[int, ...]
-    workers: tuple[str, ...]  # workers that a poison block killed, in order
+    workers: tuple[str, ...]  # the workers that the block killed, in order; empty if out of retries
     reason: str
 
 
@@ -97,21 +104,23 @@ class _Shard:
     n_failed: int = 0
     failure: str = "its worker died"
     not_before_s: float = -math.inf
-    # Whether this is a single block that must be retried in isolation, on an idle worker.
+    # Whether this shard is a single block that is suspected of killing workers. Such a block is
+    # retried on its own, on an idle worker.
     is_isolated: bool = False
-    # A worker that died while it was running only this shard, which incriminates the shard.
+    # A worker that died while running only this shard, which suggests that the shard killed it.
     killed_worker: str = ""
-    # Whether a worker died while running this shard among others, so the culprit is unknown.
+    # Whether a worker died while running this shard, but something else may have been the cause.
     is_in_doubt: bool = False
 
 
 class RoundRecovery:
-    """Decides which shards of a round are retried, when, and on which worker.
+    """Decides which shards (groups of blocks) of a round are retried, when, and on which worker.
 
     - ``bandwidth``: the rate, in bytes per second, at which a block is transferred to a second
       worker, or inf if no transfer is needed.
-    - ``is_collective``: whether the shards depend on each other.
-    - ``attempts``: an attribute that holds all attempts so far.
+    - ``is_collective``: whether the shards depend on each other, so that all must run together.
+
+    The attribute ``attempts`` holds every `Attempt` made so far.
     """
 
     def __init__(
@@ -159,7 +168,11 @@ class RoundRecovery:
         return attempts
 
     def record_result(self, key: AttemptKey, now_s: float) -> tuple[bool, list[AttemptKey]]:
-        """Record a result. Return whether to use it, and the attempts that are now redundant."""
+        """Record that an attempt has finished.
+
+        Returns whether its result should be used, which is the case only for the first result of
+        each shard, and the keys of the shard's other attempts, which can now be cancelled.
+        """
         shard = self._open.get(key[0])
         if shard is None or key[1] not in shard.live:
             return False, []
@@ -172,8 +185,8 @@ class RoundRecovery:
     def record_death(self, worker: str, keys: Collection[AttemptKey], now_s: float) -> None:
         """Record that a worker died of an unknown cause while running the given attempts.
 
-        The death of a worker without attempts matters too: it shows that something other than a
-        block is killing workers.
+        This should be called even if the worker was running no attempts. Such a death shows that
+        something other than a block is killing workers.
         """
         self._died_s[worker] = now_s
         missing = set(self.missing)
@@ -217,7 +230,7 @@ class RoundRecovery:
         """Decide which shards to retry or duplicate now.
 
         - ``threads``: the thread count of each eligible worker, including unavailable ones.
-        - ``unavailable``: workers that are suspect, paused or about to be lost. They are only given
+        - ``unavailable``: workers that are unresponsive, paused or about to be lost. They only get
           work if there are no other workers.
         - ``computed``: attempts that have finished and whose result is being fetched. Duplicating
           them would not save time.
@@ -261,8 +274,8 @@ class RoundRecovery:
     def _retry(self, number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
         """Resubmit a shard that has no running attempt, unless it has to wait.
 
-        Returns a `Stop` if the shard is poison or out of retries. After several worker deaths, the
-        shard is split into single blocks instead.
+        Returns a `Stop` if the shard keeps killing workers or is out of retries. If several workers
+        have died on the shard, it is split into single blocks to find the one responsible.
         """
         shard = self._open[number]
         if shard.is_isolated:
@@ -277,15 +290,15 @@ class RoundRecovery:
         split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
         if len(deaths) >= split_from and not (shard.is_isolated or self._is_collective):
             del self._open[number]
-            # The new shards inherit `n_attempts`. Otherwise their attempts would be numbered from
-            # 0, and Dask retries an attempt with that number by itself.
+            # The new shards inherit `n_attempts`, so that their attempts are not numbered from 0.
+            # Dask automatically retries attempt 0, and these retries must stay under our control.
             for block in shard.blocks:
                 self._open[next(self._numbers)] = replace(
                     shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
                 )
             return []
         if shard.is_isolated:
-            # If it is unclear which block caused a death, the candidates run one at a time.
+            # If it is unclear which block killed a worker, run the suspected blocks one at a time.
             isolated = [s for s in self._open.values() if s.is_isolated and s.live]
             is_in_doubt = any(s.is_in_doubt for s in (shard, *isolated))
             if not loads.n_idle or (isolated and is_in_doubt):
@@ -297,10 +310,11 @@ class RoundRecovery:
         return [self._add_attempt(number, worker, now_s, "work-resubmitted", reason)]
 
     def _check_stop(self, shard: _Shard, deaths: Collection[str]) -> Stop | None:
-        """Return a `Stop` if the shard is poison or out of retries, and None otherwise.
+        """Return a `Stop` if the shard keeps killing workers or is out of retries, or else None.
 
-        A shard is not declared poison if another worker died within `REST_S` of its own. It is
-        marked `is_in_doubt` instead, so that its next attempt runs without other isolated shards.
+        If another worker died within `REST_S` seconds of the one that ran this shard, the shard may
+        not be to blame. It is then marked `is_in_doubt`, so that its next attempt runs while no
+        other suspected block is running.
         """
         blocks, n_blocks = shard.blocks, len(self._weights)
         workers = tuple(sorted(deaths, key=self._died_s.__getitem__))
@@ -346,7 +360,7 @@ class RoundRecovery:
         for worker, attempts in self._finished.items():
             n_threads = threads.get(worker, 1)
             for number, attempt in enumerate(attempts):
-                # The attempt waited in the queue until a thread was free.
+                # If all threads were busy, count only the time after a thread became free.
                 is_queued = number >= n_threads
                 free_s = attempts[number - n_threads].ended_s if is_queued else -math.inf
                 taken_s = attempt.ended_s - max(attempt.started_s, free_s)
@@ -359,7 +373,8 @@ class _WorkerLoads:
 
     def __init__(self, threads: Mapping[str, int]) -> None:
         self._threads = threads
-        # For each worker: whether it is running a block in isolation, and its bytes per thread.
+        # Maps each worker to a pair: whether it is running a block that is suspected of killing
+        # workers, and how many bytes of blocks it still has to evaluate per thread.
         self._loads = dict.fromkeys(sorted(threads), (False, 0.0))
 
     @property

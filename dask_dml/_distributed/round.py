@@ -1,7 +1,8 @@
-"""One round on a cluster, in which every block counts exactly once even if workers fail.
+"""One round on a cluster: a query is evaluated on every block, and the results are summed.
 
-`ClusterRound.run` submits a task for each shard of blocks and collects the results. It reports
-results, worker deaths and task failures to `RoundRecovery`, which decides what to retry.
+Each block is counted exactly once, even if workers fail. `ClusterRound.run` submits a task for each
+*shard*, or group of blocks, and collects the results. It reports results, worker deaths and task
+failures to `RoundRecovery`, which decides what to retry.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ _INLINE_BYTES = 64 * 1024
 # Polling intervals for the status of tasks and for the list of workers, in seconds.
 _TASKS_S = 0.1
 _WORKERS_S = 0.5
-# Reserved attempt key for the task that sums large results on the workers.
+# The task that sums large results on the workers is tracked under this dummy `Attempt` key.
 _SUM: AttemptKey = (-1, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptTasks:
-    """The final tasks of an attempt, and the background job that fetches their results."""
+    """The futures of an `Attempt`'s results, and the background job that fetches those results."""
 
     futures: tuple[Future[Any], ...]
     fetch: ThreadFuture[list[Any]]
@@ -65,12 +66,12 @@ class AttemptTasks:
 
 
 class ClusterRound(Generic[A]):
-    """One round of a run: the evaluation of a query on every block. Always call `close`.
+    """One round of a fit: the evaluation of a query on every block. Always call `close`.
 
-    - ``serial``: the index among all rounds of the run, including the data summary and repeated
-      rounds. It is part of the task keys.
-    - ``number``: the round's number in the history, used in error messages. It is -1 for the data
-      summary and for passes after the last round.
+    - ``serial``: a counter that makes the task keys unique. It counts every round of the fit,
+      including repeated rounds and the initial pass that summarises the data.
+    - ``number``: the round's number in the training history, used in error messages. It is -1 for
+      the initial pass over the data and for any passes after training.
     - ``is_large``: whether the results are so large that they should be summed on the workers, so
       that only the total is sent to the driver.
     """
@@ -86,9 +87,10 @@ class ClusterRound(Generic[A]):
         self.total: TreeSum[A] = TreeSum(len(executor.block_nbytes))  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
         self.nbytes = 0  # bytes transferred, including the queries
-        self.remote_result: Future[Any] | None = None  # set if the result remains on a worker
-        # Workers that lost the race against a speculative copy of their shard, each with an upper
-        # bound on its speed.
+        # The future of the result, if the query keeps its result on a worker. Otherwise None.
+        self.remote_result: Future[Any] | None = None
+        # Workers that were so slow that a speculative copy of their task finished first, each with
+        # an upper bound on its speed.
         self.overtaken: list[tuple[str, float]] = []
         self._executor = executor
         self._query = query
@@ -103,9 +105,10 @@ class ClusterRound(Generic[A]):
             executor.policy, executor.block_nbytes, bandwidth, is_collective=query.is_collective
         )
         self._tasks: dict[AttemptKey, AttemptTasks] = {}
-        # Futures of attempts whose tasks have not all been submitted yet.
+        # While an attempt's tasks are being submitted, this holds the futures created so far, so
+        # that `close` can release them if the submission is interrupted.
         self._submitting: dict[AttemptKey, list[Future[Any]]] = {}
-        # The worker of each attempt that is sent by RPC rather than as a task.
+        # Maps attempts that were sent as a direct call (RPC), not as a Dask task, to their workers.
         self._rpc_workers: dict[AttemptKey, str] = {}
         # Finished attempts whose large results remain on the workers, keyed by their blocks.
         self._stored: dict[tuple[int, ...], AttemptKey] = {}
@@ -117,8 +120,9 @@ class ClusterRound(Generic[A]):
     def run(self, shards: Sequence[Shard], rpc: Callable[[], RPCResult] | None = None) -> None:
         """Evaluate every block once.
 
-        If ``rpc`` is given, the workers first evaluate their shards by RPC, which is faster than
-        tasks. Any shards that the RPC misses are then submitted as tasks.
+        If ``rpc`` is given, it is called first. It asks the workers to evaluate their shards by
+        remote procedure call, which is faster than Dask tasks. Any shards that return no result
+        this way are then submitted as tasks.
 
         Raises `FitError` if a block keeps killing its workers or runs out of retries, or if the
         cluster has no workers for too long.
@@ -151,8 +155,8 @@ class ClusterRound(Generic[A]):
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
-        # by key. With vertical partitioning this is skipped: an attempt then consists of several
-        # tasks, and its intermediate tasks must not be cancelled.
+        # by key. We skip this for vertically partitioned data, where an attempt consists of several
+        # tasks and the intermediate ones must not be cancelled.
         if live and is_connected(client) and not self._executor.blocks.has_column_parts:
             cancel_keys(client, [(*self._key, *key) for key in live])
 
@@ -166,7 +170,7 @@ class ClusterRound(Generic[A]):
     def _run_by_rpc(
         self, rpc: Callable[[], RPCResult], attempts: Sequence[Attempt]
     ) -> list[Attempt]:
-        """Evaluate the shards by RPC, and return the attempts that still need a task."""
+        """Call the workers directly, and return the unfinished attempts, which need Dask tasks."""
         self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
         result = rpc()
         now_s = time.monotonic()
@@ -191,7 +195,8 @@ class ClusterRound(Generic[A]):
     ) -> AttemptTasks:
         """Start fetching task results in the background.
 
-        If ``keep_remote`` is true, the fetch only waits for the tasks and yields their futures.
+        If ``keep_remote`` is true, the results stay on the workers. The background job then only
+        waits for the tasks to finish, and returns their futures.
         """
         client, workers = self._executor.client, self._executor.workers
         # Large results bypass the scheduler if this process can reach the workers directly.
@@ -231,7 +236,10 @@ class ClusterRound(Generic[A]):
                 self._record_result(key, results)
 
     def _record_result(self, key: AttemptKey, results: Sequence[Any]) -> None:
-        """Add an attempt's result if it is the shard's first, and cancel competing attempts."""
+        """Add an attempt's result to the total, and cancel other attempts at the same blocks.
+
+        The result is discarded if another attempt at these blocks has already finished.
+        """
         now_s = time.monotonic()
         is_first, redundant = self._recovery.record_result(key, now_s)
         if is_first and self._query.is_kept_on_worker:
@@ -252,8 +260,9 @@ class ClusterRound(Generic[A]):
 
     def _add_on_workers(self, key: AttemptKey) -> None:
         """Once every block has a result, sum the results on the workers and fetch the total."""
-        # Two attempts cover either the same blocks or disjoint ones. For the same blocks, the later
-        # attempt wins: it is a speculative copy, so the first worker may be unresponsive.
+        # If two attempts at the same blocks have finished, we keep the later result. It comes from
+        # a speculative copy, which means that the original worker may be unresponsive. The blocks
+        # of two attempts never overlap partially.
         attempts = self._recovery.attempts
         self._stored[attempts[key].blocks] = key
         if sum(map(len, self._stored)) < len(self._recovery.missing):
@@ -302,8 +311,8 @@ class ClusterRound(Generic[A]):
         executor, blocks, live = self._executor, self._executor.blocks, self._recovery.live
         shortage, unavailable = executor.workers.shortage(), executor.monitor.unavailable
         self._threads = executor.workers.refresh(_WORKERS_S)
-        # Suspects also appear as paused, but they soon recover or are evicted, so they do not count
-        # as a shortage of workers.
+        # Workers that the fault monitor suspects of failure also appear as paused. They will soon
+        # either recover or be removed, so they are no reason to report a shortage of workers.
         is_paused = shortage is not None and shortage.kind == "workers-paused"
         if shortage is not None and not (is_paused and executor.workers.paused <= unavailable):
             self._wait_for_workers(shortage, now_s)
@@ -317,8 +326,8 @@ class ClusterRound(Generic[A]):
             for key in self._get_attempts_by_keys(keys):
                 self._recovery.attempts[key].worker = worker
         for attempt in live.values() if unavailable else ():
-            # An attempt that is waiting for data from an unavailable worker is attributed to that
-            # worker, so that it gets a speculative copy.
+            # If an attempt is waiting for data from an unavailable worker, treat it as running on
+            # that worker. `RoundRecovery` will then start a speculative copy of it elsewhere.
             if at := blocks.get_blocking_worker(attempt.blocks, unavailable):
                 attempt.worker = at
 
@@ -376,14 +385,16 @@ class ClusterRound(Generic[A]):
         futures = blocks.submit(attempt.blocks, self._query, payload, submit_task)
         keep_remote = self._is_large or self._query.is_kept_on_worker
         self._tasks[attempt.key] = self._start_fetch(futures, keep_remote)
-        # The final tasks depend on the intermediate ones, so those futures are no longer needed.
+        # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
+        # the final tasks depend on them.
         del self._submitting[attempt.key]
 
     def _recompute_blocks(self, attempt: Attempt) -> set[int] | None:
-        """Recompute the blocks that a retry would otherwise have to wait for, and return them.
+        """Recompute a retry's blocks on its own worker if fetching them could stall it.
 
-        A retry never waits for unavailable workers. It also avoids stragglers if the blocks can be
-        recomputed without them. Returns None if only unavailable workers can provide the blocks.
+        We first try to do without both the unavailable workers and the slow workers that are still
+        evaluating these blocks. If that is impossible, we avoid only the unavailable workers.
+        Returns the recomputed blocks, or None if only unavailable workers can provide the blocks.
         """
         blocks, unavailable = self._executor.blocks, self._executor.monitor.unavailable
         stragglers = {
@@ -393,7 +404,8 @@ class ClusterRound(Generic[A]):
         }
         choices = [unavailable | stragglers, unavailable]
         if blocks.has_owned_rows:
-            # Stragglers must be avoided too, or a party's only worker would duplicate its own work.
+            # For data owned by parties, always avoid the slow workers. Otherwise a party's only
+            # worker could be asked to run a speculative copy of its own task.
             choices.pop()
         for avoided in dict.fromkeys(choices):
             if blocks.has_owned_rows:
@@ -430,7 +442,10 @@ class ClusterRound(Generic[A]):
                     future.release()
 
     def _get_attempts_by_keys(self, keys: Collection[Hashable]) -> list[AttemptKey]:
-        """Return the attempts that the given tasks belong to or compute blocks for."""
+        """Map Dask task keys to the attempts that they belong to.
+
+        A task that loads or moves a block counts for every running attempt that needs the block.
+        """
         attempt_keys, live = [], self._recovery.live
         for key in keys:
             if not isinstance(key, tuple | list):
@@ -475,10 +490,10 @@ class ClusterRound(Generic[A]):
 def add_shards(
     n_blocks: int, shards: Sequence[ShardResult[A] | list[ShardResult[A]]]
 ) -> list[ShardResult[A]]:
-    """Sum the results of adjacent shards.
+    """Sum the results of adjacent shards (groups of blocks).
 
-    Returns one result per shard, so that the timings are preserved. The first result holds the
-    whole sum, and the others hold no nodes.
+    Returns one `ShardResult` per shard, so that each shard's timing is preserved. The first of them
+    holds the whole sum in ``nodes``, and the others have empty ``nodes``.
     """
     flat = list(chain.from_iterable(s if isinstance(s, list) else [s] for s in shards))
     total: TreeSum[A] = TreeSum(n_blocks)

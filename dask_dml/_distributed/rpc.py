@@ -48,20 +48,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Longer rounds run as tasks, which appear in the dashboard and can be cancelled.
+# Rounds that take more seconds than this run as Dask tasks instead of RPCs, because tasks appear in
+# the dashboard and can be cancelled.
 MAX_ROUND_S = 0.5
-# Rounds with a larger request or result also run as tasks.
+# A round also runs as Dask tasks if its request or its result exceeds these sizes.
 _MAX_REQUEST_BYTES = 64 * 1024
 _MAX_RESULT_BYTES = 1024 * 1024
 _SMALL_BYTES = 64 * 1024
-# After an incomplete RPC, rounds run as tasks for this many seconds.
+# After an RPC fails to evaluate some shard, all rounds run as Dask tasks for this many seconds.
 _BACKOFF_S = 1.0
 # Seconds added to the timeout of an RPC to allow for the round trip to the workers.
 _MARGIN_S = 1.0
 # Number of workers to which each worker forwards an RPC. With 8, four hops reach 1,000 workers.
 FAN_OUT = 8
-# Seconds added to the timeout for each level of the tree, so that a worker outlasts its children
-# and can still pass on their results.
+# Seconds added to the timeout for each level of the broadcast tree. A worker then times out later
+# than its children do, so it still has time to pass on their results.
 STEP_S = 0.1
 
 
@@ -71,14 +72,15 @@ class RoundRequest(NamedTuple):
     query: bytes  # pickled query
     n_blocks: int  # total number of blocks in the dataset
     limit_s: float  # timeout for each worker
-    # Maps each worker in the recipient's subtree to its pickled `Shards`. Workers are ordered by
-    # block number, because the sums of adjacent blocks merge into fewer `TreeSum` nodes.
+    # The workers that the recipient must forward the request to, directly or indirectly, each with
+    # its pickled `Shards`. They are ordered by block number, because results for adjacent blocks
+    # can be added up along the way, which keeps the replies small.
     subtree: Mapping[str, bytes]
-    shards: bytes = b""  # the recipient's own pickled `Shards`
+    shards: bytes = b""  # the pickled `Shards` that the recipient evaluates itself
 
 
 class RPCResult(NamedTuple):
-    """The combined result of an RPC from a worker and its subtree."""
+    """One worker's reply to an RPC, merged with the replies of the workers below it in the tree."""
 
     nodes: Any  # partial sums: a list of (`Node`, value) pairs, possibly serialised
     # (worker, shard number, compute time, BLAS library) for each shard included in the sum.
@@ -106,7 +108,7 @@ class RPCResult(NamedTuple):
 
 
 class RPCClient:
-    """The driver's side of the RPCs of one run, whose dataset has ``n_blocks`` blocks."""
+    """Sends the RPCs of one fit from the driver. The dataset has ``n_blocks`` blocks."""
 
     def __init__(self, client: Client, monitor: MonitorClient, run_id: str, n_blocks: int) -> None:
         self._client = client
@@ -114,8 +116,8 @@ class RPCClient:
         self._run_id = run_id
         self._n_blocks = n_blocks
         self._backoff_until_s = 0.0
-        # For each worker on this machine: the connection, the worker's RPC address, and the mailbox
-        # that receives its large results.
+        # For each worker on this machine: the connection, the worker's RPC address, and the shared
+        # memory (`Mailbox`) through which the worker returns large results.
         self._connections: dict[str, tuple[TCPClient, str, Mailbox]] = {}
 
     def is_suitable(self, query_nbytes: int, result_nbytes: int, usual_s: float) -> bool:
@@ -143,7 +145,7 @@ class RPCClient:
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
 
-        - ``assignments``: the worker and the blocks of each shard.
+        - ``assignments``: for each shard, its worker and the numbers of its blocks.
         - ``keys``: the location of each block in its worker's memory.
         - ``is_direct``: whether to contact the workers directly instead of through the scheduler.
         """
@@ -237,7 +239,7 @@ def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
     total: TreeSum[Any] = TreeSum(n_blocks)
     for result in results:
         nodes = result.nodes
-        if isinstance(nodes, Serialize):  # from a worker in this process
+        if isinstance(nodes, Serialize):  # results from within this process are still wrapped
             nodes = nodes.data
         total.update(loads(nodes) if isinstance(nodes, bytes) else nodes)
     return RPCResult(
@@ -254,10 +256,10 @@ class BlockKeys(NamedTuple):
     """The Dask keys and row range that locate a block in a worker's memory."""
 
     number: int
-    # Dask keys of X, y, the sample weights and the block's `Step` results, in that order. A key is
-    # None if that value does not exist.
+    # Dask keys of X, y, the sample weights and the values cached with the block (`Block.kept`), in
+    # that order. A key is None if that value does not exist.
     parts: tuple[Hashable | None, ...]
-    rows: RowRange  # rows of the chunks that form the block
+    rows: RowRange  # the range of rows that the block occupies within these chunks
 
     def open(self, data: Mapping[Any, Any], reads: Collection[str]) -> Block:
         """Build the block from the worker's ``data``. Fields not named in ``reads`` are None."""
@@ -288,7 +290,8 @@ class ResidentShards:
             return RPCResult([], [], [(self._worker.address, f"is {self._worker.status.name}")])
         query, shards = loads(request.query), loads(request.shards)
         pool, n_threads = task_pool(self._worker)
-        # Each batch produces its own partial sums, so large results get only one batch per thread.
+        # Every batch allocates its own result. If results are large, we save memory by making one
+        # batch per thread instead of one per shard.
         n_batches = min(n_threads if query.is_bulky else len(shards), len(shards))
         batches = [shards[first::n_batches] for first in range(n_batches)]
         work = partial(self._evaluate_shards, request.n_blocks, query)

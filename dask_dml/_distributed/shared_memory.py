@@ -30,7 +30,7 @@ _NOTICE = Message("delivered")
 
 
 class Mailbox:
-    """The driver's end of a mailbox. Each worker has its own."""
+    """Shared memory from which the driver reads the large results of one worker."""
 
     def __init__(self) -> None:
         self._address = ""
@@ -77,17 +77,17 @@ class Mailbox:
 
 
 class MailboxWriter(threading.local):
-    """The worker's end of a mailbox.
+    """Writes a worker's large results into shared memory that the driver has created (`Mailbox`).
 
-    Each connection is served by its own thread, which keeps the mailbox mapped until the connection
-    closes, because mapping it takes longer than writing a result.
+    Mapping the memory takes longer than writing a result. The thread that serves a connection
+    therefore keeps the mapping until the connection closes.
     """
 
     _address = ""
     _memory: mmap.mmap | None = None
 
     def deliver(self, address: str, result: Message) -> Message:
-        """Write a large result to the mailbox at ``address``, and return a notice that says so.
+        """Write a large result to the mailbox at ``address``, and return a "delivered" message.
 
         Returns ``result`` itself if it is too small or too large, or the mailbox is inaccessible.
         """

@@ -1,6 +1,7 @@
 """Submits tasks to the workers that a fit may use.
 
-Tasks are serialised with `dask_dml._data.packing`, because the scheduler may not have this package.
+Tasks are serialised with `dask_dml._data.packing`, because this package may not be installed on the
+scheduler.
 
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
 are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
@@ -29,7 +30,7 @@ Key = tuple[str | int, ...]
 _PREFIX = "dml-"
 # Kinds of tasks that load, upload or move a single block.
 _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
-# Maximum number of large results that one task sums.
+# When large results are summed on the workers, one task adds up at most this many of them.
 _SUMMANDS = 8
 
 
@@ -39,7 +40,7 @@ def new_run_id() -> str:
 
 
 def is_ours(key: Hashable) -> bool:
-    """Whether a Dask key has this package's prefix, as fit tasks and dataset chunks do."""
+    """Whether a Dask key starts with "dml-", like those of this package's tasks and data chunks."""
     return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(_PREFIX)
 
 
@@ -54,7 +55,10 @@ def attempt_of(key: Any) -> tuple[int, int] | None:
 
 
 def block_of(run_id: str, key: Sequence[Any]) -> int | None:
-    """Return the block that a task of the given run loads, uploads or moves, or else None."""
+    """Return the number of the block that the task ``key`` loads, uploads or moves.
+
+    Returns None for other kinds of tasks, and for tasks of other runs.
+    """
     is_of_run = str(key[0]).endswith(f"-{run_id}")
     return int(key[1]) if is_of_run and kind_of(key) in _BLOCK_TASKS else None
 
@@ -88,8 +92,9 @@ class TaskSubmitter:
     ) -> Future[T]:
         """Submit a task to a worker. Its arguments may contain futures.
 
-        Dask may move the task to another worker unless the fit is restricted to certain workers or
-        ``is_owned`` is true, which means that the task uses data that must stay with its party.
+        Dask may move the task to another worker, except in two cases: the fit is restricted to
+        certain workers, or ``is_owned`` is true. Set ``is_owned`` if the task uses federated data,
+        which must not leave the workers of its party.
         """
         call = pack_call(function, arguments, Future)
         with self._restrict(worker, is_owned):
@@ -118,7 +123,7 @@ class TaskSubmitter:
             return list(futures_of(self._client.persist(packed_tasks(parts))))
 
     def _restrict(self, worker: str, is_owned: bool) -> AbstractContextManager[None]:
-        """Annotate one task with its worker, overriding the user's fit-wide annotations."""
+        """Return Dask annotations that place a task on ``worker``, overriding the user's own."""
         return dask.annotate(
             workers=[worker],
             allow_other_workers=not (is_owned or self.is_restricted),

@@ -1,14 +1,16 @@
-"""Vertically partitioned data, whose columns are split into parts held by different workers.
+"""Training on vertically partitioned data, where different workers hold different columns.
 
-A shard is evaluated by three kinds of tasks:
+A *column part* is a range of columns. A *column block* is one column part of one block of rows. A
+shard, which is a group of blocks, is evaluated by three kinds of tasks:
 
-1. `score_columns`, on each worker, computes its columns' contribution to the score of each row.
+1. `score_columns`, on each worker, computes its columns' contribution to each row's score (the raw
+   prediction).
 2. `evaluate_targets`, on the worker that holds the targets, sums the scores and evaluates the loss.
 3. `sum_columns`, on each worker, computes the gradient or Hessian for its columns.
 
 `join_sums` then assembles the sums of all parts. One task covers all of a shard's column blocks on
 a worker, so scores and residuals pass between any two workers only once. Large arrays that a part
-needs in every round, such as the factor of a preconditioner, remain on the workers.
+needs in every round, such as the Cholesky factor of a preconditioner, remain on the workers.
 """
 
 from __future__ import annotations
@@ -41,9 +43,10 @@ if TYPE_CHECKING:
 
 S = TypeVar("S", bound=Summable)
 
-# A block number and a column part number.
+# Identifies a piece of X by the number of its block of rows and the number of its range of columns.
 ColumnBlock = tuple[int, int]
-# Sums over the targets, such as the loss, are stored under this reserved column part number.
+# Sums are keyed by the number of their column part. Sums that belong to no columns, such as the
+# loss, use this key instead.
 _TARGET = -1
 
 
@@ -59,8 +62,9 @@ class VerticalBlockManager(BlockManager):
         self._values: dict[int, Future[Any]] = {}
         self._value_workers: dict[int, str] = {}
         self._name = ""
-        # Sums that stay on the workers for `reduce_parts`. `_submitted` has those of every attempt,
-        # by task key. `_sums` has only the sums whose attempt was accepted, by column part.
+        # Futures of the sums that stay on the workers until `reduce_parts` is called. `_submitted`
+        # maps task keys to futures for all attempts, including retries and duplicates. `_sums`
+        # lists, for each column part, only the futures of the attempts that were accepted.
         self._submitted: dict[Hashable, Future[PhaseResult]] = {}
         self._sums: dict[int, list[Future[PhaseResult]]] = {}
 
@@ -132,9 +136,10 @@ class VerticalBlockManager(BlockManager):
         return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
 
     def reduce_parts(self, name: str, functions: Sequence[Callable[[Any], Any]]) -> None:
-        """Apply a function to each column part's stored sum, and keep the result on the worker.
+        """Total the sums kept for each column part, and apply that part's function to the total.
 
-        Later queries receive the result in their `Phase.own_field`; see also `has_values`.
+        The result, such as a Cholesky factor, stays on the worker. Later queries receive it in the
+        field named by `Phase.own_field`. Use `has_values` to check that it still exists.
         """
         self._values = {}
         for part, kept in sorted(self._sums.items()):
@@ -149,7 +154,7 @@ class VerticalBlockManager(BlockManager):
         wait_for_futures(self._client, list(self._values.values()), RECOMPUTE_S)
 
     def has_values(self, name: str) -> bool:
-        """Whether every column part still holds its `reduce_parts` result of this name."""
+        """Whether the workers still hold all results of the `reduce_parts` call with this name."""
         are_finished = all(value.status == "finished" for value in self._values.values())
         return self._name == name and are_finished and not self._is_value_lost
 
@@ -167,8 +172,8 @@ class ColumnTask:
     """The column blocks that one task processes, and the functions that it applies to them."""
 
     column_blocks: tuple[ColumnBlock, ...]
-    X: Sequence[Any]  # values of the column blocks, or their loaders
-    phases: Mapping[int, Any]  # the function for each part
+    X: Sequence[Any]  # for each column block, its matrix or a function that loads it
+    phases: Mapping[int, Any]  # maps each column part to the function that is applied to it
     # Total numbers of column parts and of blocks in the dataset.
     n_parts: int
     n_blocks: int
@@ -185,16 +190,18 @@ class ColumnTask:
 
 @dataclass(frozen=True, slots=True)
 class PhaseResult:
-    """The result of one phase's task, which goes to the next phase or to the driver."""
+    """The result of a `score_columns`, `evaluate_targets` or `sum_columns` task."""
 
-    # Partial sums as `TreeSum` nodes. Scores are keyed by block and summed over column parts. All
-    # other sums are keyed by column part (or `_TARGET`) and summed over blocks.
+    # Partial sums, as `TreeSum` nodes. Raw predictions are summed over column parts, and their key
+    # is the block number. Everything else is summed over blocks, and its key is the number of the
+    # column part, or `_TARGET` for sums such as the loss.
     nodes: Mapping[int, list[tuple[Node, Any]]]
     records: list[TaskRecord]
     moved_nbytes: int = 0  # bytes received from other workers
     # For each block, the per-row values that `sum_columns` needs, such as residuals.
     row_values: Mapping[int, Array | None] = field(default_factory=dict)
-    # Maps each column part whose sums remain on the worker to the key of the task that holds them.
+    # For each column part whose sums were left on the worker, the Dask key under which they are
+    # stored.
     kept: Mapping[int, Hashable] = field(default_factory=dict)
 
     @property
@@ -208,7 +215,7 @@ class PhaseResult:
 
 
 def score_columns(task: ColumnTask) -> PhaseResult:
-    """Compute the partial scores of each row, using the `ScoresPhase` of each column part."""
+    """Compute the contribution of this worker's columns to each row's raw prediction."""
     watch = Stopwatch()
     added: dict[int, TreeSum[Array]] = {}
     for block, part, phase, columns in task.read():
@@ -226,10 +233,11 @@ def evaluate_targets(
     n_parts: int,
     n_blocks: int,
 ) -> PhaseResult:
-    """Add up each row's scores from all column parts, and evaluate the loss with ``phase``.
+    """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
 
+    - ``phase``: the function that evaluates the loss on one block.
     - ``blocks``: the numbers of the blocks to evaluate.
-    - ``targets``: for each block, the arguments from which `cut_block` builds it without X.
+    - ``targets``: for each block, the arguments for `cut_block`, with None in place of X.
     - ``scored``: the results of the `score_columns` tasks, or empty if ``phase`` needs no scores.
     - ``n_parts``, ``n_blocks``: the numbers of column parts and of blocks in the whole dataset.
 
@@ -254,10 +262,11 @@ def evaluate_targets(
 
 
 def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> PhaseResult:
-    """Compute sums over the rows of column blocks, using each part's `Phases.sums_phase`.
+    """Compute sums over rows, such as the gradient, for the column blocks on this worker.
 
-    ``result`` comes from `evaluate_targets`. If ``with_target`` is true, its sums (such as the
-    loss) are passed on too. Only one task per shard does that, so that they count once.
+    ``result`` comes from `evaluate_targets`. If ``with_target`` is true, the sums in ``result``
+    (such as the loss) are included in the return value. It is true for only one task per shard, so
+    that those sums are counted once.
     """
     watch, address = Stopwatch(), get_worker().address
     totals: dict[int, TreeSum[Summable]] = {}
@@ -280,7 +289,10 @@ def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> Pha
 
 
 def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:
-    """Strip the column parts' sums from a result. They remain on the worker under ``key``."""
+    """Return a small copy of ``sums`` for the driver, without the sums of the column parts.
+
+    The full result stays on the worker under the Dask key ``key``, which the copy records.
+    """
     of_target = {part: nodes for part, nodes in sums.nodes.items() if part == _TARGET}
     kept = dict.fromkeys(sums.nodes.keys() - of_target.keys(), key)
     return replace(sums, nodes=of_target, kept=kept)
@@ -299,7 +311,7 @@ def reduce_part(
 def join_sums(
     n_blocks: int, phases: Phases[S], results: Sequence[PhaseResult]
 ) -> list[tuple[Node, S]]:
-    """Merge the sums of all column parts into sums over whole rows, as `TreeSum` nodes."""
+    """Combine the sums of all column parts into results for all columns, as `TreeSum` nodes."""
     totals: dict[int, TreeSum[Any]] = {}
     for result in results:
         for part, nodes in result.nodes.items():

@@ -44,7 +44,8 @@ logger = logging.getLogger(__name__)
 # Statuses of workers that may be given work. A worker paused for memory is expected to resume.
 _USABLE_STATUSES = ("init", "running", "paused")
 _LOOPBACK = ("127.0.0.1", "::1")
-# Seconds to wait for new workers to report their package version. Slower ones are admitted later.
+# Seconds to wait for new workers to report their version of this package. Workers that take longer
+# join the job later, once they have replied.
 _ANSWER_S = 3.0
 
 
@@ -52,9 +53,10 @@ class WorkerRegistry:
     """The workers of a cluster that a job may use.
 
     - ``patience_s``: how many seconds the constructor waits for the first worker to start.
-    - ``parties``: the parties that need a worker. If the cluster has no workers yet, the
-      constructor waits for a worker of each.
-    - ``data_bytes``: the size of the data, only used in messages that advise on worker memory.
+    - ``parties``: the names of the federated parties, each of which needs a worker. If the cluster
+      has no workers yet, the constructor waits until every party has one.
+    - ``data_bytes``: the size of the data. It is only used to suggest a worker memory size in
+      messages.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
     this version of the package. Raises `NoWorkersError` if no worker starts in time, if the
@@ -77,13 +79,13 @@ class WorkerRegistry:
         self._usable: dict[str, dict[str, Any]] = {}
         self._rejected: set[str] = set()
         self._refreshed_s = -math.inf
-        # Pending package version checks of workers that have not been admitted yet.
+        # Futures of the package versions of new workers, which get no work until they have replied.
         self.newcomers: dict[str, futures.Future[str]] = {}
-        # Thread count of each admitted worker.
+        # The number of threads of each worker that the job currently uses.
         self.threads: dict[str, int] = self.refresh()
         if why := self._explain_exclusion():
             raise NoWorkersError(why)
-        # While a cluster is starting, workers arrive one by one, so we wait for every party.
+        # A cluster without workers is still starting, so we wait until every party has a worker.
         self._parties = () if self._workers else tuple(parties)
         wait_for_workers(client, self.shortage, patience_s)
         self._parties = tuple(parties)
@@ -111,7 +113,7 @@ class WorkerRegistry:
             )
 
     def refresh(self, max_age_s: float = 0.0) -> dict[str, int]:
-        """Fetch the list of workers from the scheduler, unless it is under ``max_age_s`` old.
+        """Fetch the list of workers from the scheduler, unless ours is newer than ``max_age_s``.
 
         Returns the thread count of each worker, sorted by address. New workers are omitted until
         they have reported their version, so that the fit does not wait for their imports.
@@ -144,11 +146,11 @@ class WorkerRegistry:
 
     @property
     def paused(self) -> frozenset[str]:
-        """Workers that are paused, either because of their memory limit or as suspects."""
+        """Workers that are paused because they are short of memory or suspected of being dead."""
         return frozenset(at for at, worker in self._usable.items() if worker["status"] == "paused")
 
     def workers_of(self, party: str) -> list[str]:
-        """Return a party's workers (see `party_worker_addresses`), or all if the name is empty."""
+        """Return the addresses of a party's workers, or of all workers if ``party`` is empty."""
         if not party:
             return [worker for worker in self._usable if worker not in self._rejected]
         return party_worker_addresses(party, self._usable)
@@ -167,10 +169,10 @@ class WorkerRegistry:
         return all(get_address_host(worker) in _LOOPBACK for worker in self._usable)
 
     def admit(self, current: Mapping[str, int]) -> dict[str, str]:
-        """Admit the ``current`` workers, except new ones with a different package version.
+        """Let the job use the ``current`` workers, except those with another package version.
 
-        New workers that do not report their version in time are admitted by a later call. Returns
-        the package version of each rejected worker.
+        A new worker that does not report its version in time is added by a later call. Returns the
+        package version of each rejected worker.
         """
         incompatible = self._reject_incompatible(
             [worker for worker in current if worker not in self.threads]
@@ -193,7 +195,7 @@ class WorkerRegistry:
         return [party for party in self._parties if not self.workers_of(party)]
 
     def shortage(self) -> Shortage | None:
-        """Describe the lack of workers that blocks progress, or return None if there is none."""
+        """Explain why the job has to wait for workers, or return None if it does not have to."""
         self.refresh()
         usable = {address: self._workers[address] for address in self.workers_of("")}
         missing = detect_shortage(usable, address_of(self._client), self._data_bytes)
@@ -231,7 +233,8 @@ class WorkerRegistry:
         new = [worker for worker in workers if worker not in self.newcomers]
         for worker in new:
             self.newcomers[worker] = in_loop(self._client, self._fetch_version(worker))
-        # Imports can take minutes on a new worker, so we only wait if a check has just started.
+        # A new worker can take minutes to import the package. We therefore wait briefly when a
+        # check starts, and do not wait for the same check again.
         checks = [self.newcomers[worker] for worker in workers]
         futures.wait(checks, timeout=_ANSWER_S if new else 0.0)
         incompatible = {}
@@ -261,10 +264,10 @@ def _reported_version(check: futures.Future[str]) -> str:
 def claim_cluster(client: Client) -> Iterator[None]:
     """Keep a cluster from scaling down until the job ends or its client disconnects.
 
-    The claim is a task that no worker can run. It makes the cluster look busy, so an adaptive
-    cluster requests at least one worker. While the task is pending, a scheduler plugin stops
-    adaptive clusters from closing workers. If the client owns the cluster, workers that the cluster
-    has closed are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
+    This submits a keepalive task that no worker can run. The task makes the cluster look busy, so
+    an adaptive cluster requests at least one worker. While the task is pending, a scheduler plugin
+    stops adaptive clusters from closing workers. If the client owns the cluster, workers that were
+    closed anyway are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
 
     Raises `ClusterError` if called from the event loop of an asynchronous client.
     """
@@ -282,7 +285,10 @@ def claim_cluster(client: Client) -> Iterator[None]:
 
 @functools.cache
 def _keep_workers_class() -> type[SchedulerPlugin]:
-    """Define the plugin locally, so that it is pickled by value for schedulers without dask_dml."""
+    """Return the class of the scheduler plugin that prevents scaling down.
+
+    A class defined inside a function is pickled by value, so the scheduler does not need dask_dml.
+    """
 
     class KeepWorkers(SchedulerPlugin):
         """Stops adaptive clusters from closing workers, until the keepalive task is released.

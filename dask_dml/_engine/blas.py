@@ -1,4 +1,7 @@
-"""Controls the BLAS thread count and identifies its kernels, since both affect rounding."""
+"""Controls the number of BLAS threads, and reports which CPU-specific BLAS kernels are in use.
+
+Both affect how results are rounded.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,10 @@ def single_threaded_blas() -> AbstractContextManager[None]:
 
 
 def blas_uses() -> int:
-    """Return how often `single_threaded_blas` was entered, so callers can detect use of BLAS."""
+    """Return how many times `single_threaded_blas` has been entered in this process.
+
+    Callers compare the count before and after a computation to tell whether it used BLAS.
+    """
     return _blas.n_uses
 
 

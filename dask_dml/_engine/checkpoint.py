@@ -54,7 +54,7 @@ logger = logging.getLogger(__name__)
 
 # Two checkpoints are kept, so that the older one can be used if the newest is corrupt.
 _N_KEPT = 2
-# By default, writing a checkpoint may take this fraction of the time since the previous one.
+# If the user sets no interval, writing checkpoints takes at most this fraction of the fit's time.
 _MAX_COST_FRACTION = 0.05
 _NAME = re.compile(r"round-(\d{6,})")
 
@@ -173,7 +173,8 @@ class CheckpointManager:
         self._place = resolve_location(checkpoint.store, checkpoint.storage_options)
         # The contents of the checkpoint to resume from. They are released once the fit has resumed.
         self._loaded = self._read_newest()
-        # `_complete` names the latest complete checkpoints; the newest covers `_written` rounds.
+        # `_complete` has the names of the latest checkpoints that were written successfully.
+        # `_written` is the number of rounds that the newest of them covers.
         self._complete, self._written = list[str](), 0
         if self._loaded is not None:
             self._complete, self._written = [self._loaded["name"]], self._loaded["n_rounds"]
@@ -300,8 +301,8 @@ class CheckpointManager:
     ) -> tuple[RoundResult[DataSummary], float]:
         """Verify that the rows are in the same order as when the checkpoint was written.
 
-        Returns the summary with a "checkpoint-resumed" event added to its faults, and the number of
-        data passes that the check took.
+        Returns two values: a copy of ``summary`` with a "checkpoint-resumed" event added to its
+        faults, and the number of passes over the data that the check took.
         """
         state, last_round = progress.state, progress.n_rounds - 1
         passes, cost_s, faults = 0.0, summary.seconds, summary.faults
@@ -406,11 +407,11 @@ class CheckpointManager:
             "history": self._log.rows,
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
-        # Each object in a bucket costs a request, so everything is packed into one array.
+        # In object storage, every array costs a request, so we pack everything into a single one.
         content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
-        if name in earlier:  # a corrupt checkpoint of the same round
+        if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
             remove(self._place.at(name))
         save_arrays(self._place.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
@@ -427,16 +428,16 @@ def describe_fit(
     feature_names: Sequence[str],
     get_state: Callable[[Any], Mapping[str, Any] | None],
 ) -> dict[str, Any]:
-    """Describe everything that determines a fit and is known before any data is read.
+    """Describe a fit's settings and data layout, to check that a checkpoint belongs to this fit.
 
     ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
-    ``get_state`` describes the objects among them, as in `encode`.
-    The values are JSON-serializable, and the keys are worded for use in error messages.
+    ``get_state`` converts a parameter that is an object into a dict of its fields; see `encode`.
+    The values of the returned dict are JSON-serialisable, and its keys appear in error messages.
     """
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
-    # Encoded arguments are comparable even if they contain NaN or arrays.
+    # Encoding turns NaN and arrays into plain values that can be compared with ``==``.
     arguments = encode(arguments, get_state, inline_below=math.inf).data
     return {
         "estimator": estimator,

@@ -39,7 +39,10 @@ _SUMMED = (
 
 
 class FoldAssignment(NamedTuple):
-    """Each sample's validation fold and its scoring weight (None means 1), both of shape (n,)."""
+    """For each sample, the fold in which it is held out and its weight in the validation score.
+
+    Both arrays have shape (n,). If ``weight`` is None, all weights are 1.
+    """
 
     fold: NDArray[np.intp]
     weight: Array | None
@@ -50,7 +53,7 @@ class EncodedTarget(NamedTuple):
 
     target: NDArray[np.generic]  # int32 class indices, or float64 regression targets
     weight: Array | None
-    held_out: FoldAssignment | None = None  # only in cross-validation
+    held_out: FoldAssignment | None = None  # each sample's fold; None outside cross-validation
 
 
 class EncodedBlock(NamedTuple):
@@ -62,7 +65,7 @@ class EncodedBlock(NamedTuple):
     held_out: FoldAssignment | None = None
 
     def get_held_out(self) -> FoldAssignment:
-        """Return the fold assignment, which exists only if a `FoldEncoder` encoded the block."""
+        """Return each sample's cross-validation fold. Only a `FoldEncoder` assigns folds."""
         assert self.held_out is not None
         return self.held_out
 
@@ -128,7 +131,10 @@ def aligned_weight(sample_weight: NDArray[np.generic] | None) -> Array | None:
 
 
 class BlockClasses(NamedTuple):
-    """The classes in one block, with the row count and first row of each; shapes are (c,)."""
+    """The c classes that occur in one block.
+
+    For each class, ``rows`` is its number of rows and ``first`` is the index of its first row.
+    """
 
     block: int
     classes: NDArray[np.generic]
@@ -171,15 +177,17 @@ class DataSummary:
     class_rows: Array
     class_weight: Array
     target_moments: Moments = field(default_factory=Moments)  # empty for classification
-    # The smallest target as (value, block, row in the block); the value is inf for classification.
+    # The smallest value of y and where it occurs, as (value, block, row within the block). For
+    # classification, the value is inf.
     lowest_target: tuple[float, int, int] = (math.inf, -1, -1)
     # Class counts of each non-empty block, in block order; empty for regression.
     class_runs: tuple[BlockClasses, ...] = ()
     targets: tuple[Moments, ...] = ()  # the moments of each column of y; empty if y is 1-D
-    target: int = 0  # the column of y that the other attributes describe
-    # The target's squared deviations from its own block's mean, weighted and summed over all rows.
+    target: int = 0  # if y is 2-D, the column that `target_moments` describes
+    # The weighted sum of squared deviations of y, where each row's deviation is measured from the
+    # mean of its own block.
     scatter_within_blocks: float = 0.0
-    # The most entries stored in any row of sparse or categorical data; 0 for dense data.
+    # The largest number of stored values in a row of sparse or categorical data; 0 for dense data.
     longest_row: int = 0
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
 
@@ -254,7 +262,10 @@ class DataSummary:
         ] or [self]
 
     def with_columns(self, blocks: Sequence[ColumnStatistics]) -> Self:
-        """Return a copy with the feature statistics of the column blocks, given in column order."""
+        """Return a copy whose feature statistics are those in ``blocks``, concatenated.
+
+        Each item of ``blocks`` describes a range of columns, from left to right.
+        """
         mean, scatter, lower, upper = (
             np.concatenate([getattr(each, name) for each in blocks])
             for name in ("mean", "scatter", "minimum", "maximum")
@@ -329,7 +340,7 @@ def summarise_block(
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
 ) -> DataSummary:
-    """Validate and summarise one block. ``block`` is its index, which errors report."""
+    """Validate and summarise one block. ``block`` is its index, for use in error messages."""
     n_columns = X.shape[1]
     if n_columns != len(feature_names):
         raise DataError(
@@ -344,9 +355,9 @@ def summarise_block(
 
 @dataclass(frozen=True)
 class DataSummaryPhases:
-    """Computes the data summary when the features are split across column blocks.
+    """Computes the data summary when different workers hold different columns; see `Phases`.
 
-    Column blocks receive the sample weights, but no information about the target.
+    The workers that hold features receive the sample weights, but nothing about the target.
     """
 
     kind: TargetKind
@@ -376,7 +387,7 @@ class DataSummaryPhases:
 
 @dataclass(frozen=True, slots=True)
 class FeatureSummaryPhase(Phase):
-    """Validates and summarises a column block. ``first`` is the index of its first column in X."""
+    """Validates and summarises a range of columns of one block, starting at column ``first``."""
 
     feature_names: tuple[str, ...]
     first: int
@@ -430,7 +441,10 @@ class FeatureSummaryPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class TargetSummaryPhase(Phase):
-    """Validates and summarises y and the sample weights, and returns the weights as row values."""
+    """Validates and summarises y and the sample weights of one block.
+
+    The result also includes the weights themselves, which are needed to summarise the features.
+    """
 
     kind: TargetKind
 
@@ -550,8 +564,8 @@ def _check_labels(y: NDArray[np.generic], block: int) -> None:
 def _count_labels(
     y: NDArray[np.generic], weight: Array | None
 ) -> tuple[NDArray[np.generic], Array, Array, NDArray[np.intp]]:
-    # The first rows nearly always contain every class, and comparing y with each candidate is
-    # faster than sorting it.
+    # The first rows nearly always contain every class, so we take their labels as candidates.
+    # Comparing y with each candidate is faster than sorting y.
     candidates = np.unique(y[:_FIRST_ROWS])
     if len(candidates) <= _MAX_CANDIDATES:
         rows, weights = np.zeros(len(candidates)), np.zeros(len(candidates))

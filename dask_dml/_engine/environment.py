@@ -1,4 +1,4 @@
-"""Describes the software and hardware that can affect the last bits of a fitted model."""
+"""Describes the software and hardware that can affect rounding, and hence a fitted model."""
 
 from __future__ import annotations
 

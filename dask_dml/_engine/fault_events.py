@@ -11,7 +11,8 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 TOPIC = "dml-faults"
-# During an asynchronous fit, workers report on this topic how often they have processed each block.
+# During an asynchronous fit, workers report their progress on this topic, as the number of times
+# that they have processed each of their blocks.
 STEPS_TOPIC = "dml-steps"
 
 DISAGREE = "gradients-disagree"

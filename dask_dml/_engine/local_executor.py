@@ -43,8 +43,8 @@ _SHARDS_PER_THREAD = 4
 class LocalExecutor(Executor):
     """Runs queries on a thread pool in this process; see `Executor`.
 
-    As many blocks as fit are kept in memory. The rest are reloaded in every round, and are
-    prefetched while earlier blocks are being processed.
+    Blocks are kept in memory up to a budget. The remaining blocks are reloaded in every round, and
+    are prefetched while earlier blocks are being processed.
 
     - ``n_threads``: the size of the pool. Defaults to the number of cores available to the process.
     - ``memory_bytes``: the memory budget for blocks. Defaults to half of the free memory.
@@ -117,7 +117,7 @@ class LocalExecutor(Executor):
         self._blocks = {}
 
     def _load(self) -> None:
-        """Load the resident blocks into memory on first use."""
+        """Load the blocks that are meant to stay in memory, unless they are already loaded."""
         if not self._blocks:
             read_groups = group_reads(self._resident, self._read_with_previous)
             loaded = self._map(lambda numbers: list(self._open(numbers)), read_groups)

@@ -39,7 +39,8 @@ class RunSpec:
     n_columns: int
     n_blocks: int
     max_iter: int
-    tol: float  # 0 or less if there is no tolerance, and the fit runs for all max_iter iterations
+    # The convergence tolerance. If it is 0 or less, the fit runs for all `max_iter` iterations.
+    tol: float
     why: str = ""  # why this solver was chosen
 
 
@@ -105,11 +106,13 @@ class RoundEnded:
     round: int  # zero-based
     order: int  # highest derivative that was computed: 1 for the gradient, 2 for the Hessian
     what: str  # human-readable description of the query
-    objective: float  # at the evaluated point, or at the final solution in the last round
-    # Upper bound on the relative optimality gap at the solver's best point; nan if not yet known.
+    # The objective at the parameters that this round evaluated. The last round reports the
+    # objective of the final solution instead.
+    objective: float
+    # Upper bound on the relative optimality gap of the best solution so far; nan if not yet known.
     gap: float
     n_iter: int  # number of accepted steps so far
-    passes: float  # passes over the full data so far, including the data summary
+    passes: float  # passes over the full data so far, including the initial statistics pass
     result: RoundResult[Any]
     share: float = 1.0  # fraction of the samples that were evaluated
     validation_loss: float = math.nan  # objective on the validation set; nan if there is none
@@ -163,8 +166,9 @@ def run(
 
     - ``callbacks``: called with every event, in this thread. An exception in a callback aborts the
       fit.
-    - ``passes``: passes over the full data so far, including the data summary.
-    - ``checkpoints``: writes the checkpoints. If it found an existing one, training resumes there.
+    - ``passes``: the number of passes over the data made before this call, including the first pass
+      that computed ``summary``.
+    - ``checkpoints``: writes the checkpoints. If a checkpoint exists, training resumes from it.
 
     Raises `FitError` on numerical overflow or if the cluster cannot finish a round, and
     `IncompatibleError` if the checkpoint was written for different data.
@@ -184,7 +188,7 @@ def run(
     results: list[RoundResult[Any]] = []
     while not state.reason:
         n_steps = _do_steps(solver, executor, state, n_steps)
-        # The solver's own matrix products would round differently with more BLAS threads.
+        # Limit BLAS to one thread, so that the solver rounds the same way on any number of cores.
         with single_threaded_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
@@ -225,7 +229,10 @@ def run(
 
 
 def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> int:
-    """Run the solver's steps after the first `n_done` on all blocks; return the new `n_done`."""
+    """Run the solver's new `Step` objects, which cache values with each block.
+
+    The first `n_done` steps have already run. Returns the number that have run after this call.
+    """
     steps = solver.steps(state)
     for number in range(n_done, len(steps)):
         if number == 0 or steps[number] is not steps[number - 1]:
@@ -234,7 +241,7 @@ def _do_steps(solver: Solver[S], executor: Executor, state: S, n_done: int) -> i
 
 
 def join_results(results: Sequence[RoundResult[Any]]) -> RoundResult[Any]:
-    """Return the last result, with the time, bytes, faults and passes of all results combined."""
+    """Merge the results of a round's queries: keep the last total, and add up costs and faults."""
     busy_s: dict[str, float] = {}
     for result in results:
         for worker, time_s in result.busy_s.items():

@@ -1,4 +1,4 @@
-"""Queries, which are evaluated on every block and summed, and steps, which cache per-block values.
+"""Queries and steps, the two kinds of computation that a solver can run on blocks of rows.
 
 A `Query` is a function of a block. Its results are summed in a fixed order, so the total is
 bit-for-bit identical no matter which worker holds which block. A `Step` computes a value that is
@@ -65,7 +65,8 @@ class Block(NamedTuple):
     X: Any  # shape (n, p): a NumPy array, a CSR matrix or a `CategoricalBlock`
     y: Any = None  # shape (n,) or (n, T), as passed by the user
     sample_weight: Any = None  # shape (n,), or None
-    kept: Mapping[str, Any] = {}  # cached results of the steps so far, keyed by step name
+    # Values that `Step` objects have computed and cached for this block, keyed by step name.
+    kept: Mapping[str, Any] = {}
 
     def after(self, steps: Iterable[Step]) -> Block:
         """Run the steps in order and return a block with their results added to ``kept``."""
@@ -92,7 +93,8 @@ class Step:
     Subclasses are dataclasses, and their fields are sent to the workers. They can override two
     class attributes:
 
-    - ``name``: the key of the value in `Block.kept`. A later step with the same name replaces it.
+    - ``name``: the key of the value in `Block.kept`. A later step with the same name overwrites
+      the value.
     - ``reads``: the fields of the block that the step needs. The other fields may be missing.
 
     Examples
@@ -120,7 +122,10 @@ class Step:
         raise NotImplementedError
 
     def for_block(self, number: int) -> Step:
-        """Return the step to send to one block. Subclasses can drop data meant for other blocks."""
+        """Return the version of this step that is sent to block ``number``.
+
+        A subclass can override this to leave out data that only other blocks need.
+        """
         return self
 
 
@@ -148,8 +153,8 @@ class Query(Payload, Generic[A]):
     - ``is_bulky``: whether the results are large. The executor then uses fewer shards and does not
       route the results through the scheduler.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
-    - ``keeps_parts``: whether each worker keeps the total for its own columns, to process it
-      locally later. This only applies if the features are split across workers.
+    - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
+      them to the driver. This only applies if the features are split across workers.
 
     Examples
     --------
@@ -206,10 +211,10 @@ class Query(Payload, Generic[A]):
 
     @property
     def delta(self) -> Self:
-        """A smaller version of the query, without the data that blocks cached in earlier rounds.
+        """A smaller version of the query, which omits data already sent in earlier rounds.
 
-        If a block lacks that cached data, it raises an error, and the executor retries the block
-        with the full query.
+        It relies on each block having cached that data. If a block has not, the query raises an
+        error, and the executor retries that block with the full query.
         """
         return self
 
@@ -223,7 +228,10 @@ class Query(Payload, Generic[A]):
         return total
 
     def phases(self, edges: tuple[int, ...]) -> Phases[A]:
-        """Split the query into phases, for features partitioned at the column offsets ``edges``."""
+        """Return a version of the query for data whose columns are split across workers.
+
+        ``edges`` holds the first column of each part, followed by the total number of columns.
+        """
         raise TypeError(f"{type(self).__name__} needs all columns of a row in one place")
 
     def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
@@ -258,9 +266,9 @@ class RoundResult(Generic[T_co]):
 class Executor:
     """Runs queries on all blocks of a source. Always call `close`, even after an error.
 
-    This base class delegates every method to an ``inner`` executor, so a wrapper only overrides
-    the methods that it changes. ``is_resident`` is True if all blocks stay in memory instead of
-    being re-read in every pass.
+    This base class delegates every method to an ``inner`` executor, so a subclass that wraps
+    another executor only needs to override the methods that it changes. ``is_resident`` is True if
+    all blocks stay in memory instead of being re-read in every pass.
     """
 
     source: Source
@@ -273,7 +281,7 @@ class Executor:
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         """Evaluate a query on every block and sum the results.
 
-        ``round`` is the round number that error messages report; -1 means outside the loop.
+        ``round`` is the round number for error messages, or -1 outside the training loop.
         """
         return self.inner.ask(query, round)
 
@@ -282,16 +290,16 @@ class Executor:
         self.inner.derive(step)
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
-        """Fold a function over the blocks in order, starting from ``state``; return the last state.
+        """Run ``state = function(state, block)`` on each block in order, and return the last state.
 
         The function receives a copy of the state, so it may modify it in place.
         """
         return self.inner.chain(function, state)
 
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network over which peers train asynchronously; see `_asynchronous.runner`.
+        """Open the network that workers use for asynchronous training; see `_asynchronous.runner`.
 
-        The context yields None if all blocks are in this process, where peers need no network.
+        The context manager yields None for a local fit, which needs no network.
         """
         return self.inner.open_network(transport)
 
@@ -305,7 +313,7 @@ class Executor:
 
 
 def check_aggregate(query: Query[Any], source: Source) -> None:
-    """Raise an `IncompatibleError` if a non-aggregate query is about to run on federated data."""
+    """Raise an `IncompatibleError` if the data is federated and the query could reveal its rows."""
     if source.columns.is_owned and not query.is_aggregate:
         parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
         raise IncompatibleError(
@@ -317,10 +325,10 @@ def check_aggregate(query: Query[Any], source: Source) -> None:
 
 
 class PrecomputedSums(Executor):
-    """An executor that answers round 0 from the data summary, which saves a pass over the data.
+    """An executor that saves a pass over the data by reusing sums from the `DataSummary`.
 
-    If the query of round 0 is an instance of ``kind``, its total is ``known``. All other queries go
-    to ``inner``.
+    If the query of round 0 is an instance of ``kind``, the executor returns ``known`` as its total
+    without evaluating it. All other queries go to ``inner``.
     """
 
     def __init__(self, inner: Executor, kind: type, known: Any, summary: RoundResult[Any]) -> None:
@@ -335,12 +343,12 @@ class PrecomputedSums(Executor):
 
 @dataclass(frozen=True, slots=True)
 class ChainQuery(Query[Any]):
-    """Folds a function over the blocks of one shard; see `Executor.chain`."""
+    """Passes a state through the blocks of one shard, one after another; see `Executor.chain`."""
 
     function: Callable[[Any, Block], Any]
     state: Any  # state before the shard's first block; on a cluster it may be a future
 
-    is_collective = True  # a single block cannot be retried on its own
+    is_collective = True  # each block depends on the previous one, so none can be retried alone
     is_kept_on_worker = True
 
     def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> Any:
@@ -352,7 +360,10 @@ class ChainQuery(Query[Any]):
 
 
 def open_block(number: int, block: Block | RawBlock, steps: Iterable[Step]) -> Block:
-    """Return a `Block` unchanged, or convert a freshly loaded `RawBlock` by running ``steps``."""
+    """Turn a freshly loaded `RawBlock` into a `Block` by running ``steps`` on it.
+
+    An argument that is already a `Block` is returned unchanged.
+    """
     return block if isinstance(block, Block) else Block(number, *block).after(steps)
 
 
@@ -419,7 +430,7 @@ def _add(a: Any, b: Any) -> Any:
 
 
 def count_bytes(value: Any) -> int:
-    """Return the total size of the strings and objects with ``nbytes`` in nested containers."""
+    """Return the size in bytes of the arrays and strings in nested lists, tuples and dicts."""
     if isinstance(value, dict):
         value = value.values()
     elif not isinstance(value, tuple | list):
@@ -428,7 +439,7 @@ def count_bytes(value: Any) -> int:
 
 
 class TreeSum(Generic[T]):
-    """A deterministic sum over blocks, whichever worker adds which blocks in whatever order.
+    """A sum over blocks whose result does not depend on where or in which order they are added.
 
     Floating-point addition is not associative, so the additions follow a fixed binary tree over the
     block indices. Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to
@@ -453,7 +464,7 @@ class TreeSum(Generic[T]):
         self._nodes: dict[Node, Any] = {}
 
     def add(self, node: Node, value: T) -> None:
-        """Insert a node, and merge it with its sibling for as long as the sibling is present."""
+        """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
         level, index = node
         if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
             raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
@@ -496,17 +507,21 @@ class TreeSum(Generic[T]):
 
 
 class TargetResult(NamedTuple):
-    """Result of the target phase: its sums, and the per-row values for the column blocks."""
+    """What the worker that holds y computes for one block when the features are split up.
+
+    ``sums`` are totals over the rows, such as the loss. ``row_values`` are per-row values, such as
+    residuals, that are sent to the workers that hold the features.
+    """
 
     sums: Any
     row_values: Array | None
 
 
 class Phase(Payload):
-    """Base class for the callables that `Phases` returns, which are sent to the workers.
+    """Base class for the functions that run on workers when features are split up; see `Phases`.
 
-    ``own_field`` optionally names a field of the subclass. Before the call, the worker sets that
-    field to a value that it computed earlier for its own columns, such as a Cholesky factor.
+    A subclass may set ``own_field`` to the name of one of its fields. Before each call, that field
+    is filled with a value that the worker computed earlier and kept, such as a Cholesky factor.
     """
 
     __slots__ = ()
@@ -532,13 +547,20 @@ class Phases(Protocol[S_co]):
     def has_scores(self) -> bool: ...
 
     def scores_phase(self, column_block: int) -> Any:
-        """Return a callable that maps a column block to its partial scores, shape (n, K)."""
+        """Return a function that computes a column block's part of the raw predictions, (n, K)."""
 
     def target_phase(self) -> Any:
-        """Return a callable that maps a block (without X) and the scores to a `TargetResult`."""
+        """Return a function that takes a block (without X) and its raw predictions.
+
+        The function returns a `TargetResult`.
+        """
 
     def sums_phase(self, column_block: int) -> Any:
-        """Return a callable that maps (block index, column block, row values) to sums."""
+        """Return a function that computes sums over the rows for one column block.
+
+        Its arguments are the block's index, the column block's matrix and the ``row_values`` of the
+        `TargetResult`.
+        """
 
     def merge(self, target_sums: Any, column_sums: Sequence[Any]) -> S_co:
         """Combine the results of `target_phase` and of each column block's `sums_phase`."""

@@ -18,8 +18,8 @@ def choose_resident(
 
     - ``placed``: the worker of each block.
     - ``memory_bytes``: each worker's memory budget for blocks. Unlisted workers have none.
-    - ``read_with_previous``: blocks that are read together with the preceding block. Such a group
-      is either resident or streamed as a whole.
+    - ``read_with_previous``: blocks that are loaded by the same read as the block before them.
+      Blocks that share a read are either all resident or all streamed.
     """
     chosen = set()
     for worker, available in memory_bytes.items():

@@ -98,7 +98,8 @@ class State:
     gap: float = np.nan  # upper bound on the relative optimality gap; nan if unknown
     n_iter: int = 0
     reason: str = ""  # why the solver stopped; empty while it is still running
-    is_between: bool = False  # True in the middle of a round that consists of several queries
+    # True if the current round needs further queries before it is complete.
+    is_between: bool = False
 
 
 S = TypeVar("S", bound=State)
@@ -143,10 +144,10 @@ class Solver(Generic[S]):
         raise NotImplementedError
 
     def steps(self, state: S) -> Sequence[Step]:
-        """Return every step that the blocks must have run before the next query, oldest first.
+        """Return the `Step` objects that must have run on each block before the next query.
 
-        The sequence may only grow: a later state must return the same steps, followed by any new
-        ones.
+        Steps compute values that are cached with the blocks. List them oldest first. The sequence
+        may only grow: a later state must return the same steps, followed by any new ones.
         """
         return ()
 
@@ -159,7 +160,7 @@ class Solver(Generic[S]):
         raise NotImplementedError
 
     def recall(self, state: S) -> Query[Any] | None:
-        """Return a query whose result is recorded in the state, or None if there is none.
+        """Return an earlier query whose result the state still holds, or None if there is none.
 
         A fit that resumes from a checkpoint reruns this query to verify that the data is unchanged.
         """
@@ -179,9 +180,10 @@ class Solver(Generic[S]):
 
 
 def _restorable_types(initial: State) -> dict[str, type]:
-    """Return the classes that a checkpoint may name, by name; see `State`.
+    """Map class names to the classes that may be restored from a checkpoint.
 
-    The initial state alone is not enough, because its fields may be None or empty.
+    These are the classes used in the initial state, plus the dataclasses defined in the same module
+    as its class. The latter are needed because fields of the initial state may be None or empty.
     """
     module = type(initial).__module__
     defined = {
@@ -193,7 +195,7 @@ def _restorable_types(initial: State) -> dict[str, type]:
 
 
 def _record_types(value: Any) -> dict[str, type]:
-    """Map class names to types for `value` and all records in it; see `get_fields`."""
+    """Map class names to classes for all dataclasses and named tuples nested in `value`."""
     if (record := get_fields(value)) is not None:
         return _record_types(record) | {type(value).__name__: type(value)}
     if not isinstance(value, dict | list | tuple):

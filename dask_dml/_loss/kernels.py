@@ -2,8 +2,8 @@
 
 To compile a loss, write a function like the ones below and register it in `_COMPILED`. The function
 takes raw predictions of shape (K, n), the targets, and the fields of the loss as `parameters`. It
-writes its results into `TermArrays`. If `Loss.has_width` is True, it also overwrites the raw
-predictions with `LossTerms.width_column`.
+writes its results into `TermArrays`. If the loss has a width (scale) parameter, as `HuberLoss`
+does, the function also overwrites each raw prediction z with ``(y - z) / width``.
 
 Use only basic arithmetic, which rounds identically on every CPU, and the functions in
 `_matrix.kernels.elementary`. Math libraries give different results on different CPUs.
@@ -44,12 +44,14 @@ class TermArrays(NamedTuple):
 
     losses: Array  # shape (n,)
     gradients: Array  # first derivatives, shape (K, n)
-    # Second derivatives, or `LossTerms.coupling` if outputs are coupled, shape (K, n).
+    # Second derivatives, shape (K, n). For the multinomial loss, this holds the class probabilities
+    # u instead, which define each sample's hessian as ``diag(u) - u u^T``.
     hessians: Array
 
 
 _TERMS = types.NamedTuple((writable(1), writable(2), writable(2)), TermArrays)
-# The arguments are the raw predictions, the target, the parameters and the output arrays.
+# The signature of a compiled loss. Its arguments are the raw predictions, the target, the loss's
+# parameters and the output arrays.
 SIGNATURE = types.void(writable(2), read_only(1), writable(1), _TERMS)
 
 
@@ -58,12 +60,15 @@ class CompiledLoss(NamedTuple):
 
     evaluate: Any  # compiled function that fills `TermArrays`
     parameters: Array  # fields of the loss, such as the power of Tweedie's deviance, shape (r,)
-    is_coupled: bool  # whether the hessian is ``diag(u) - u u^T`` rather than ``diag(d)``
-    has_width: bool  # whether `evaluate` overwrites the raw predictions with the width column
+    # True if a sample's hessian is ``diag(u) - u u^T`` (multinomial loss); False if it is diagonal.
+    is_coupled: bool
+    # Whether the loss has a width (scale) parameter. If so, `evaluate` overwrites each raw
+    # prediction z with ``(y - z) / width``.
+    has_width: bool
 
 
 def compiled_loss(loss: Loss) -> CompiledLoss | None:
-    """Return the compiled form of a loss, compiling it on first use, or None if it has none."""
+    """Return the compiled version of a loss, or None if it has none. Compiles on first use."""
     kind = type(loss)
     if kind not in _COMPILED:
         return None
@@ -176,9 +181,11 @@ def _multinomial(
             is_higher = value > top[i]
             top[i] = value if is_higher else top[i]
             top_class[i] = float(k) if is_higher else top_class[i]
-    # Two measures avoid cancellation for samples that are classified correctly with high
-    # confidence. `rest` omits the largest exponential, which is 1, so the loss can use log1p. The
-    # true class's gradient is minus the sum of the other probabilities, rather than p - 1.
+    # Confident, correct predictions would lose precision through cancellation. We prevent this in
+    # two ways:
+    # - `rest` sums all exponentials except the largest, which is 1, so the loss can use log1p.
+    # - The true class's gradient is computed as minus the sum of the other probabilities, rather
+    #   than as p - 1.
     rest = np.zeros(n_rows)
     for k in range(n_outputs):
         for i in range(n_rows):

@@ -17,8 +17,8 @@ from scipy.special import expit, log_expit, log_softmax, logit, softmax, xlogy
 
 from dask_dml._utils.typing import Array
 
-# Raw predictions are clipped to this value because their exponentials would otherwise overflow. The
-# objective is so large there that solvers reject such a point anyway.
+# Raw predictions are clipped to this magnitude, so that their exponentials cannot overflow. This
+# does not affect the solution, because the loss at such values is too large for a solver to accept.
 MAX_RAW_PREDICTION = 700.0
 # A class with no samples is treated as having this frequency, so that its raw prediction is finite.
 _MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
@@ -32,14 +32,15 @@ class LossTerms(NamedTuple):
 
     loss: Array  # shape (n,)
     gradient: Array  # first derivative, shape (n, K)
-    # Diagonal part ``d`` of the hessian, shape (n, K). None unless order 2 was requested.
+    # The diagonal part ``d`` of each sample's hessian ``diag(d) - u u^T``, shape (n, K). None
+    # unless second derivatives were requested.
     hessian: Array | None
-    # The vector ``u`` in the hessian's term ``-u u^T``, shape (n, K). None if the outputs are not
-    # coupled.
+    # The vector ``u`` in each sample's hessian ``diag(d) - u u^T``, shape (n, K). None if the
+    # hessian is diagonal.
     coupling: Array | None
-    # For a loss ``width * h((z - y) / width)``, this is ``-(z - y) / width``, shape (n,). Treating
-    # it as an extra feature yields the derivatives with respect to the width. None for losses that
-    # have no width.
+    # The scaled residuals ``(y - z) / width``, shape (n,), for a loss that has a width (scale)
+    # parameter, such as `HuberLoss`; otherwise None. Solvers treat this as an extra feature to get
+    # the derivatives with respect to the width.
     width_column: Array | None = None
 
     def apply_weight(self, weight: Array) -> Self:
@@ -69,7 +70,8 @@ class Loss:
       and inf if no such M exists.
     - ``shift_invariant``: whether the loss is unchanged when the same constant is added to all raw
       predictions of a sample.
-    - ``is_coupled``, ``has_width``: whether `LossTerms` has a ``coupling`` and a ``width_column``.
+    - ``is_coupled``: whether a sample's hessian has off-diagonal entries; see `LossTerms.coupling`.
+    - ``has_width``: whether the loss has a width (scale) parameter; see `LossTerms.width_column`.
     - ``family``: the distribution whose likelihood the loss maximises, or None if standard errors
       are not available.
     - ``has_dispersion``: whether that distribution has a dispersion that must be estimated.
@@ -114,7 +116,11 @@ class Loss:
         return mean
 
     def typical_hessian(self, mean: Array) -> float:
-        """Return `hessian_bound` or, if it is infinite, the mean hessian at `best_constant`."""
+        """Return a typical size for the second derivative of the loss.
+
+        This is `hessian_bound` if that is finite. Otherwise it is the mean second derivative for
+        the best intercept-only model.
+        """
         return self.hessian_bound
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
@@ -153,8 +159,8 @@ class MultinomialLoss(Loss):
 
     n_outputs: int
     hessian_bound = 0.5
-    # The constant is sqrt(2) because |D3[u, u, v]| <= (max v - min v) D2[u, u], and max v - min v
-    # <= sqrt(2) |v|_2.
+    # The third derivative satisfies |D3[u, u, v]| <= (max v - min v) D2[u, u]. Since
+    # max v - min v <= sqrt(2) |v|_2, the self-concordance constant is sqrt(2).
     self_concordance = 2.0**0.5
     shift_invariant = True
     is_coupled = True
@@ -176,7 +182,7 @@ class MultinomialLoss(Loss):
 
 @dataclass(frozen=True, slots=True)
 class BrierLoss(Loss):
-    """Half the squared error of the one-hot encoded class, which random forests minimise.
+    """Half the squared error against one-hot encoded labels. Random forests minimise this loss.
 
     A raw prediction is the fraction of the votes for one class. With two classes, there is a single
     output, for the second class.
@@ -285,8 +291,9 @@ class GammaLoss(DevianceLoss):
 class TweedieLoss(DevianceLoss):
     """Half the unit deviance of a Tweedie distribution with power p between 1 and 2.
 
-    The loss is ``exp((2 - p) z) / (2 - p) + y exp((1 - p) z) / (p - 1) - y^(2 - p) / ((p - 1) (2 -
-    p))``. It is convex because both exponentials have positive coefficients.
+    The loss is convex, because both of its exponentials have positive coefficients::
+
+        exp((2 - p) z) / (2 - p) + y exp((1 - p) z) / (p - 1) - y^(2 - p) / ((p - 1) (2 - p))
     """
 
     power: float
@@ -364,7 +371,8 @@ class HuberLoss(Loss):
     # Slopes of the linear parts, for predictions below and above the target.
     lower: float
     upper: float
-    # The width must be positive. `Request.theta` ends with a placeholder coefficient of 0 for it.
+    # The scale of the quadratic region; must be positive. The width is stored here and not among
+    # the coefficients, where `Request.theta` only reserves a last entry of 0 for it.
     width: float = 1.0
     has_width = True
 

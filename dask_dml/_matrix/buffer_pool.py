@@ -28,7 +28,7 @@ class BufferPool:
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
         memory = memoryview(b"")
-        # Checking for an empty list first would race with other threads.
+        # We catch the error instead of checking first, since another thread could empty the list.
         with suppress(IndexError):
             memory = self._free.pop()
         if len(memory) < n_bytes:

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._utils.typing import Array
 
 NO_CATEGORY = -1
-# `_reduce_codes` joins this many rows into one long row before it reduces them.
+# For speed, `_reduce_codes` reshapes this many rows into one before taking minima or maxima.
 _BUNDLE = 64
 
 
@@ -26,8 +26,10 @@ class CategoricalBlock:
     """
 
     numbers: NDArray[Any]  # shape (n, m), float32 or float64
-    codes: NDArray[np.int32]  # category of each row in each group, or ``NO_CATEGORY``, shape (n, c)
-    sizes: tuple[int, ...]  # number of categories in each group
+    # Each row's code for each of the c categorical features, shape (n, c). A missing category has
+    # the code ``NO_CATEGORY``.
+    codes: NDArray[np.int32]
+    sizes: tuple[int, ...]  # number of categories of each categorical feature
 
     ndim = 2
 
@@ -65,7 +67,10 @@ class CategoricalBlock:
         return block.to_csr()[:, columns]
 
     def take_columns(self, columns: NDArray[np.intp]) -> CategoricalBlock:
-        """Select columns by ascending index. Categories that are not selected become missing."""
+        """Select columns, given their indices in ascending order.
+
+        If a category's one-hot column is not selected, its rows get the code for a missing value.
+        """
         edges = np.searchsorted(columns, [*self.offsets, self.shape[1]])
         codes = np.full_like(self.codes, NO_CATEGORY)
         for group, offset in enumerate(self.offsets):
@@ -111,7 +116,7 @@ class CategoricalBlock:
         return np.asarray(self.numbers.shape[1] + np.cumsum((0, *self.sizes))[:-1])
 
     def describe_defect(self) -> str:
-        """Describe any codes that are out of range for their group; return "" if all are valid."""
+        """Return a message if any category code is out of range, or "" if all codes are valid."""
         if not self.codes.size:
             return ""
         lowest, highest = self._reduce_codes(np.minimum), self._reduce_codes(np.maximum)
@@ -122,7 +127,7 @@ class CategoricalBlock:
         return ""
 
     def _reduce_codes(self, extreme: np.ufunc) -> NDArray[np.int32]:
-        """Return the minimum or maximum code of each group, shape (c,)."""
+        """Return the minimum or maximum code of each categorical feature, shape (c,)."""
         # NumPy reduces a few long rows much faster than many short ones, so we reshape first.
         n_bundled = len(self) - len(self) % _BUNDLE
         candidates = self.codes[n_bundled:]
@@ -132,7 +137,7 @@ class CategoricalBlock:
         return np.asarray(extreme.reduce(candidates))
 
 
-class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM reject sparse arrays.
+class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accept `csr_array`.
     """A `CategoricalBlock` presented as a CSR matrix, for use by other libraries.
 
     The CSR arrays are built lazily, on first access. Estimators in this package never trigger that,
@@ -170,7 +175,10 @@ def expand_codes(X: Any) -> Any:
 
 
 def coded_row_nbytes(dtype: DTypeLike, n_numbers: int, n_groups: int) -> int:
-    """Return the size of one row of a `CategoricalBlock` whose numbers have this dtype."""
+    """Return the bytes per row of a `CategoricalBlock`.
+
+    It has ``n_numbers`` numeric features of this dtype, and ``n_groups`` categorical features.
+    """
     return n_numbers * np.dtype(dtype).itemsize + n_groups * np.dtype(np.int32).itemsize
 
 

@@ -17,12 +17,14 @@ from dask_dml._utils.typing import Array
 BlockMatrix: TypeAlias = (
     NDArray[np.generic] | scipy.sparse.csr_array | scipy.sparse.csr_matrix | CategoricalBlock
 )
-Csr = Any  # SciPy's sparse arrays and matrices have no common base class with data and indices.
+# A CSR array or matrix. The type is `Any` because the two have no common base class that declares
+# ``data`` and ``indices``.
+Csr = Any
 
-# Losses are summed in sub-blocks of this many rows, or fewer if there are several outputs. The call
-# overhead of one sub-block is about the cost of processing a few hundred rows.
+# Losses are summed in sub-blocks of this many rows, or fewer if there are several outputs. Much
+# smaller ones would be slow, since the overhead of each call costs as much as a few hundred rows.
 SUBBLOCK_ROWS = 16384
-# Scratch copies are limited to this size, so that they stay in the CPU cache.
+# Temporary copies of rows are limited to this size, so that they stay in the CPU cache.
 _SCRATCH_BYTES = 2 * 1024 * 1024
 _MIN_SCRATCH_ROWS = 256
 
@@ -35,7 +37,10 @@ def matrix_nbytes(X: Any) -> int:
 
 
 def max_row_nbytes(X: Any) -> int:
-    """Return the size of a row's values in blocks like X, counting sparse rows as if dense."""
+    """Return the maximum bytes that the values of one row can take, given X's format and width.
+
+    A sparse row is counted as if it were dense.
+    """
     if isinstance(X, CategoricalBlock):
         return coded_row_nbytes(X.dtype, X.numbers.shape[1], len(X.sizes))
     return int(X.dtype.itemsize * X.shape[1])
@@ -130,7 +135,10 @@ def empty_csr(n_columns: int, dtype: np.dtype[Any]) -> Csr:
 
 
 def describe_defect(X: Any) -> str:
-    """Describe any indices or codes that would take a kernel out of bounds; return "" if none."""
+    """Check a sparse or categorical block for indices or codes that are out of bounds.
+
+    Returns a description of the problem, or "" if there is none.
+    """
     if isinstance(X, CategoricalBlock):
         return X.describe_defect()
     if X.format != "csr":
@@ -167,7 +175,7 @@ class ColumnBlocks:
 
 
 def column_edges(widths: Sequence[int]) -> tuple[int, ...]:
-    """Return the first column of each block of the given widths, followed by the total width."""
+    """Return the column offsets of side-by-side blocks: widths (2, 3) give (0, 2, 5)."""
     return (0, *accumulate(widths))
 
 
@@ -184,7 +192,10 @@ class ColumnSums(NamedTuple):
 
 
 def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
-    """Sum each column in a single pass. The extremes include the implicit zeros of sparse rows."""
+    """Compute each column's weighted sum, sum of squares, minimum and maximum in one pass.
+
+    For sparse data, the minimum and maximum take the implicit zeros into account.
+    """
     if isinstance(X, np.ndarray):
         from dask_dml._matrix.kernels.moments import column_moments
 
@@ -206,12 +217,13 @@ class ImplicitRows(Protocol):
     The block is never densified, so the cost is proportional to the number of stored values. Every
     sum has a fixed order.
 
-    Centring is also implicit. With a centre c, coefficients w and residuals r, the scores are
-    ``x w - c w``, the gradients are ``sum r x - c sum r``, and the Gram matrix is corrected by
-    outer products with c. This loses precision only if a column's mean is large relative to its
-    standard deviation. In a column of m rows with at least one zero, the mean is at most
-    ``sqrt(m)`` times the standard deviation. Columns without zeros have no such bound, so each of
-    their values is centred explicitly.
+    Centring would destroy sparsity, so the sums are corrected afterwards instead. With a centre c,
+    coefficients w and residuals r, the raw predictions are ``x w - c w`` and the gradients are
+    ``sum r x - c sum r``. The Gram matrix is corrected by outer products with c.
+
+    This loses precision only if a column's mean is large relative to its standard deviation. In a
+    column of m rows with at least one zero, the mean is at most ``sqrt(m)`` times the standard
+    deviation. Columns without zeros have no such bound, so their values are centred one by one.
 
     The methods accumulate into arrays that the caller provides. `shift` is subtracted from the
     stored values; it has shape (p,), or (0,) for no shift.
@@ -227,7 +239,10 @@ class ImplicitRows(Protocol):
         """Return a mask of the columns that have a stored value in every row."""
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
-        """Write ``X @ coef + constant`` to `scores` (n, K); `coef` is (p, K), `constant` (K,)."""
+        """Write the raw predictions ``X @ coef + constant`` into `scores`.
+
+        The shapes are (p, K) for `coef`, (K,) for `constant` and (n, K) for `scores`.
+        """
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
         """Add ``X.T @ residuals`` to `gradient`.
@@ -251,9 +266,10 @@ class ImplicitRows(Protocol):
         """
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
-        """Accumulate the stored values into `moments`, and their number per column into `count`.
+        """Update per-column statistics with the stored values of these rows.
 
-        `moments` has shape (4, p), with one row per field of `ColumnSums`. `weight` has shape
+        `count` accumulates the number of stored values in each column. The four rows of `moments`,
+        shape (4, p), accumulate the sum, sum of squares, minimum and maximum. `weight` has shape
         (n,), or (0,) if the rows are unweighted.
         """
 
@@ -274,22 +290,24 @@ def implicit_rows(X: Any) -> ImplicitRows:
 
 
 def iterate_parts(rows: Rows, n_rows: int) -> Iterator[tuple[slice, Rows]]:
-    """Yield sub-blocks of at most `n_rows` rows, each as a pair of its row slice and its rows."""
+    """Split a matrix into batches of at most `n_rows` rows, and yield (row slice, batch) pairs."""
     for start in range(0, rows.shape[0], n_rows):
         row_slice = slice(start, min(start + n_rows, rows.shape[0]))
         yield row_slice, rows[row_slice]
 
 
 def subblock_rows(n_outputs: int) -> int:
-    """Return the number of rows per sub-block. Losses are summed within each sub-block first."""
+    """Return how many rows to process at a time when evaluating a loss with this many outputs."""
     return max(SUBBLOCK_ROWS // n_outputs, 256)
 
 
 def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
-    """Split ``center`` into two vectors that add up to it, and return ``(shift, implicit)``.
+    """Decide which columns are centred value by value, and which by correcting their sums.
 
-    - ``shift`` covers the columns that store a value in every row, and is subtracted from those
-      values. It is empty if there is nothing to subtract.
+    Returns two vectors, ``(shift, implicit)``, that add up to ``center``:
+
+    - ``shift`` is nonzero only for columns that store a value in every row, and is subtracted from
+      those values. It is empty if there is nothing to subtract.
     - ``implicit`` covers the other columns, and is used to correct the sums afterwards.
     """
     if not np.any(center):
@@ -303,7 +321,7 @@ def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
 def score_parts(
     rows: Rows, theta: Array, shift: Array, center: Array
 ) -> Iterator[tuple[slice, Rows, Array]]:
-    """Yield the row slice, the rows and the scores of each sub-block; see `score_blocks`."""
+    """Yield (row slice, rows, raw predictions) for each batch of rows; see `score_blocks`."""
     n_columns = rows.shape[1]
     coef = np.ascontiguousarray(theta[:, :n_columns].T)
     constant = theta[:, n_columns:].sum(axis=1) - (theta[:, :n_columns] * center).sum(axis=1)
@@ -315,7 +333,10 @@ def score_parts(
 
 
 def scratch_rows(n_terms: int) -> int:
-    """Return how many float64 rows fit in the scratch buffer, rounded down to a power of two."""
+    """Return how many rows of `n_terms` float64 values to copy at a time, to stay in the cache.
+
+    The result is a power of two.
+    """
     rows = _SCRATCH_BYTES // (8 * max(n_terms, 1))
     return max(_MIN_SCRATCH_ROWS, 1 << max(rows.bit_length() - 1, 0))
 
@@ -343,11 +364,11 @@ def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterato
 
 
 def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[slice, Array]]:
-    """Compute the scores of M linear models, one sub-block of rows at a time.
+    """Compute the raw predictions of M linear models, one batch of rows at a time.
 
     `theta` has shape (M, q) and holds the coefficients of the centred columns, followed by the
-    intercept if there is one. Yields the row slice of each sub-block and its scores of shape
-    (m, M). The next iteration may overwrite the scores.
+    intercept if there is one. For each batch of m rows, this yields its row slice and its raw
+    predictions of shape (m, M). The next iteration may overwrite the predictions.
     """
     if not isinstance(X, np.ndarray):
         rows = implicit_rows(X)
@@ -361,7 +382,7 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
 
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:
-    """Compute ``rows @ matrix``, with BLAS if ``rows`` has many columns, else with our kernel."""
+    """Compute ``rows @ matrix``, with BLAS for wide inputs and our own kernel for narrow ones."""
     from dask_dml._matrix.kernels.products import GRAM_COLUMNS, product
 
     # The limit allows one extra column for the intercept.

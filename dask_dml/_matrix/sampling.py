@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from dask_dml._utils.typing import Array
 
 SAMPLE_SEED = 20151
-# When rows are sampled for a Gram matrix, a row's probability is at least this multiple of the
-# sampling fraction.
+# When a fraction f of the rows is sampled to estimate a Gram matrix, every row is drawn with a
+# probability of at least ``_MIN_PROBABILITY * f``.
 _MIN_PROBABILITY = 0.5
 # Rows are hashed in batches of this size, so that a batch stays in the CPU cache.
 _PIECE_ROWS = 8192
@@ -40,10 +40,10 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
 
 
 def count_draws(first: int, n_rows: int, fractions: float | Array, seed: int) -> NDArray[np.uint8]:
-    """Return how many times each of ``n_rows`` rows is drawn, starting at the row index ``first``.
+    """Return how many times each row is drawn in a random subsample or bootstrap sample.
 
-    ``fractions`` holds the fraction of rows that are drawn at least once, at least twice, and so
-    on.
+    The result covers ``n_rows`` consecutive rows, starting at the row index ``first``.
+    ``fractions[k]`` is the probability that a row is drawn at least ``k + 1`` times.
     """
     if np.min(fractions) >= 1.0:
         return np.full(n_rows, np.size(fractions), np.uint8)
@@ -55,7 +55,7 @@ def count_draws(first: int, n_rows: int, fractions: float | Array, seed: int) ->
 
 
 def choose_rows(ranks: NDArray[np.uint64], n_drawn: int) -> NDArray[np.intp]:
-    """Return the indices of the `n_drawn` smallest ranks, in ascending order of index."""
+    """Return the positions of the `n_drawn` smallest values of `ranks`, as a sorted array."""
     if len(ranks) <= n_drawn:
         return np.arange(len(ranks))
     return np.sort(np.argpartition(ranks, n_drawn)[:n_drawn])
@@ -89,7 +89,10 @@ def lower_bound_factor(gram_fraction: float) -> float:
 def sample_rows(
     n_rows: int, fraction: float, seed: int | Sequence[int] = SAMPLE_SEED
 ) -> NDArray[np.intp]:
-    """Draw one row from each of ``ceil(fraction * n_rows)`` equal strata; return the indices."""
+    """Return the indices of a random sample that is spread evenly over the rows.
+
+    The rows are split into ``ceil(fraction * n_rows)`` equal ranges, and each supplies one row.
+    """
     n_drawn = math.ceil(fraction * n_rows)
     edges = np.arange(n_drawn + 1) * n_rows // max(n_drawn, 1)
     within = np.random.default_rng(seed).random(n_drawn)
@@ -101,9 +104,9 @@ def draw_by_hessian(
 ) -> tuple[NDArray[np.intp], Array]:
     """Sample rows for a Gram matrix, and return their indices and importance weights.
 
-    Half of a row's sampling probability is uniform, and half is proportional to its hessian. When
-    most rows are predicted confidently, the few uncertain ones dominate the matrix and must not be
-    missed.
+    A row's sampling probability is an equal mix of a uniform term and a term proportional to its
+    hessian. When most rows are predicted confidently, the few uncertain ones dominate the matrix
+    and must not be missed.
     """
     total = hessian.sum(axis=1)
     if coupling is not None:

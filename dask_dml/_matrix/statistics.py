@@ -4,9 +4,9 @@
 the mean and merges them with the formulas of Chan, Golub & LeVeque (1983), so columns with a large
 offset lose no precision.
 
-Two functions summarise a block. `compute_moments` serves fits: it takes sample weights, expects
-finite values and runs compiled kernels. `column_statistics` serves profiles and transformers: it
-counts and skips missing values, and needs no compilation.
+Two functions summarise a block. `compute_moments` is used by fits: it takes sample weights, expects
+finite values and runs compiled kernels. `column_statistics` is used by data profiles and
+transformers: it counts and skips missing values, and needs no compilation.
 """
 
 from __future__ import annotations
@@ -38,16 +38,19 @@ Counts = NDArray[np.int64]
 # A tile has at least `_TILE_ROWS` rows, however wide the block is.
 _TILE_VALUES = 2**16
 _TILE_ROWS = 16
-# If the scatter (the sum of squared deviations from the mean) is below this fraction of the raw sum
-# of squares, cancellation has cost three digits. It is then computed again from centred values.
+# If a column's sum of squared deviations from the mean is below this fraction of its raw sum of
+# squares, three digits were lost to cancellation. We then recompute it from centred values.
 _CANCELLATION = 1e-3
-# A scatter below this fraction of the sum of squares is only rounding error.
+# A sum of squared deviations below this fraction of the sum of squares is rounding error, and is
+# set to 0.
 _ROUNDING = 1e-12
 
 
 @dataclass(frozen=True)
 class Moments:
-    """The total weight, mean and scatter of some values, as scalars or with one entry per column.
+    """The total weight, the mean and the sum of squared deviations ("scatter") of some values.
+
+    The fields are either scalars or arrays with one entry per column.
 
     ``+`` merges the moments of two sets of values. The defaults describe the empty set.
 
@@ -58,7 +61,7 @@ class Moments:
     (4, 5.0, 3.0)
     """
 
-    weight: Any = 0  # the number of values, if they are unweighted
+    weight: Any = 0  # the sum of the weights, or the number of values if they are unweighted
     mean: Any = 0.0  # 0 if the weight is 0
     scatter: Any = 0.0  # the weighted sum of squared deviations from the mean
 
@@ -67,7 +70,8 @@ class Moments:
         mine, theirs = _divide(self.weight, weight), _divide(other.weight, weight)
         with np.errstate(over="ignore", invalid="ignore"):
             delta = other.mean - self.mean
-            # Start from the mean with more weight, so a huge other mean cannot erase its digits.
+            # Adjust the mean of the side that has more weight. Starting from the other mean would
+            # lose precision if that one were huge.
             mean = np.where(mine >= theirs, self.mean + theirs * delta, other.mean - mine * delta)
             scatter = self.scatter + other.scatter + self._square(delta, self.weight * theirs)
         return replace(self, weight=weight, mean=mean[()], scatter=scatter)
@@ -97,7 +101,7 @@ class Moments:
         return replace(self, weight=weight, scatter=self.scatter * (weight / self.weight))
 
     def pool(self, groups: NDArray[np.integer[Any]], n_groups: int) -> Moments:
-        """Merge the entries that have the same number in ``groups``, giving one entry per group."""
+        """Merge the moments by group, where ``groups[i]`` is the group that entry i belongs to."""
         weight = np.bincount(groups, self.weight, n_groups)
         with np.errstate(invalid="ignore"):
             mean = _divide(np.bincount(groups, self.weight * self.mean, n_groups), weight)
@@ -106,15 +110,19 @@ class Moments:
 
 
 def _divide(total: Any, weight: Any) -> Any:
-    """Divide a weighted sum by its weight. If the weight is 0, so are the sum and the result."""
+    """Divide a weighted sum by its total weight, giving 0 instead of 0 / 0."""
     return total / np.where(weight > 0, weight, 1)
 
 
 @dataclass(frozen=True)
 class ColumnStatistics(Moments):
-    """The moments and extremes of each column's finite values, and counts of its other values."""
+    """Each column's mean, variance, minimum and maximum, and its counts of NaN and infinity.
 
-    # The extremes are inf and -inf if there are no values. They include values of zero weight.
+    The statistics cover only the finite values.
+    """
+
+    # The minimum is inf and the maximum is -inf if there are no values. Values with a sample weight
+    # of zero still count towards both.
     minimum: Any = math.inf
     maximum: Any = -math.inf
     missing: Any = 0
@@ -147,7 +155,7 @@ class ColumnStatistics(Moments):
 
     @property
     def missingness(self) -> ColumnStatistics:
-        """Statistics of each column's missing-value indicator; the mean is the missing fraction."""
+        """The statistics of ``isnan(X)``, whose mean is each column's missing fraction."""
         return indicator_statistics(self.missing, self.count + self.missing)
 
     @property
@@ -170,7 +178,7 @@ class ColumnStatistics(Moments):
         return type(self)(*(getattr(self, f.name)[columns] for f in fields(self)))
 
     def without(self, columns: NDArray[np.bool_]) -> Self:
-        """Return a copy in which the masked columns are reset to the statistics of zero rows."""
+        """Return a copy in which the columns selected by a boolean mask have empty statistics."""
         empty = ColumnStatistics()
         pairs = ((getattr(empty, f.name), getattr(self, f.name)) for f in fields(self))
         return type(self)(*(np.where(columns, *pair) for pair in pairs))
@@ -180,9 +188,10 @@ class ColumnStatistics(Moments):
 
 
 def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
-    """Compute each column's weighted moments and extremes. ``weight`` has one entry per row.
+    """Compute each column's weighted mean, sum of squared deviations, minimum and maximum.
 
-    A column's scatter is not finite if it contains NaN or infinity, or if its squares overflow.
+    ``weight`` has one entry per row. The result's ``scatter`` is not finite for columns that
+    contain NaN or infinity, or whose squares overflow.
     """
     total = float(X.shape[0] if weight is None else weight.sum())
     sums, squares, minimum, maximum = sum_columns(X, weight)
@@ -198,14 +207,14 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
         mean[far] += sums / total
         corrected = squares - sums * (sums / total)
         scatter[far] = np.where(corrected > _ROUNDING * squares, corrected, 0.0)
-    # The extremes are copied because they are views that would keep the raw sums in memory.
+    # `minimum` and `maximum` are views of a larger array. Copying them lets that array be freed.
     return ColumnStatistics(total, mean, scatter, minimum.copy(), maximum.copy())
 
 
 def _sum_deviations(
     X: BlockMatrix, weight: Array | None, columns: NDArray[np.intp], center: Array
 ) -> Array:
-    """Return the weighted sums of some columns' deviations from ``center`` and of their squares."""
+    """Return the weighted sums of ``x - center`` and of its square, for the given columns."""
     sums, n_tile = np.zeros((2, len(columns))), scratch_rows(len(columns))
     for start in range(0, X.shape[0], n_tile):
         rows = slice(start, start + n_tile)
@@ -218,7 +227,7 @@ def _sum_deviations(
 
 
 def indicator_statistics(ones: Counts, n_rows: Counts) -> ColumnStatistics:
-    """Return the statistics of binary columns, given their numbers of ones and of rows."""
+    """Return the statistics of 0/1 columns, given each column's count of ones and of rows."""
     return _constants(0.0, n_rows - ones) + _constants(1.0, ones)
 
 
@@ -264,7 +273,8 @@ def value_statistics(values: Array) -> ColumnStatistics:
     minimum = values.min(axis=-1, where=mask, initial=np.inf)
     maximum = values.max(axis=-1, where=mask, initial=-np.inf)
     divisor = np.maximum(n_finite, 1)
-    with np.errstate(over="ignore", under="ignore", invalid="ignore"):  # see `deviation`
+    # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
+    with np.errstate(over="ignore", under="ignore", invalid="ignore"):
         mean = values.sum(axis=-1, where=mask) / divisor
         if np.isinf(mean).any():  # The sum overflowed, so divide before summing.
             mean = (values / divisor[..., None]).sum(axis=-1, where=mask)

@@ -25,11 +25,11 @@ _MAX_FITS = 20
 _MAX_EVENTS = 500
 # The page plots at most this many rounds per fit; longer histories are downsampled evenly.
 _MAX_ROUNDS = 400
-# Only these fields are sent for the fits that are not selected on the page.
+# For fits other than the one selected in the browser, only these fields are sent.
 _NAMES = ("id", "estimator", "started_s", "ended_s")
 # A worker is shown as new for this many seconds after it joins.
 _NEW_S = 30.0
-# Maps an event to the worker's state after it. Other events leave the state unchanged.
+# The state that a worker is shown in after each kind of event. Other events leave it unchanged.
 _STATES = {
     "worker-joined": "new",
     "worker-suspected": "suspect",
@@ -53,7 +53,7 @@ class Board:
         # worker has processed each of its blocks.
         self._fits: dict[str, dict[str, Any]] = {}
         self._events: deque[Mapping[str, Any]] = deque(maxlen=_MAX_EVENTS)
-        # Numbers of rounds and of fault events by kind, over all fits since the plugin started.
+        # Counts of each kind of round and of fault event, over all fits since the plugin started.
         self.n_rounds: Counter[str] = Counter()
         self.n_events: Counter[str] = Counter()
 
@@ -124,7 +124,10 @@ class Board:
             yield counter
 
     def _complete(self, fit: dict[str, Any], present: Collection[str]) -> dict[str, Any]:
-        """Add the events that the client has not reported yet, and the state of each worker."""
+        """Return a fit's data for the page, with each worker's state and the latest fault events.
+
+        This includes events that the scheduler knows of but the client has not reported yet.
+        """
         end_s = fit["ended_s"] or time.time()
         reported_s = max((fault["time_s"] for fault in fit["faults"]), default=fit["started_s"])
         later = [
@@ -192,7 +195,7 @@ class DashboardPlugin(SchedulerPlugin):
         server = getattr(scheduler, "http_application", None)
         if server is None:
             return
-        # This is None if Bokeh is not installed.
+        # Find the Bokeh dashboard. There is none if Bokeh is not installed.
         bokeh = next((app for app in server.applications if hasattr(app, "app_paths")), None)
         prefix, pages = "", ["dml"]
         if bokeh is not None:
@@ -223,7 +226,7 @@ class DashboardPlugin(SchedulerPlugin):
         self._opened.close()
 
     def dml_fit(self, client: str, version: str, fit: dict[str, Any]) -> None:
-        """Handle an update from a client with the same package version; see `Board.record`."""
+        """Store a client's progress update. Raises ValueError if its dask_dml version differs."""
         if version != __version__:
             raise ValueError(f"the client has dask_dml {version}, the scheduler {__version__}")
         self._board.record(client, fit)
@@ -252,7 +255,7 @@ class DashboardPlugin(SchedulerPlugin):
 
 
 class _PageHandler(RequestHandler):
-    """Responds with ``read(fit)``, where ``fit`` is the ID that is selected in the browser."""
+    """Serves the result of calling ``read`` with the ID of the fit selected in the browser."""
 
     def initialize(self, read: Callable[[str], str | bytes], kind: str = "text/html") -> None:
         self._read, self._kind = read, kind

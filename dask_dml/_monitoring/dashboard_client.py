@@ -37,7 +37,10 @@ def shown_on_dashboard(client: Client | None, history: History) -> Iterator[None
 
 
 def pause_after_s(n_workers: int) -> float:
-    """Return the seconds until the next update. More workers mean larger, rarer updates."""
+    """Return the seconds to wait between updates.
+
+    Updates grow with the number of workers, so they are sent less often on large clusters.
+    """
     return max(_PAUSE_S, _WORKER_S * n_workers)
 
 

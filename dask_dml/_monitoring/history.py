@@ -54,11 +54,13 @@ _SHOWN_COLUMNS = (
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
 _SHOWN_FAULTS = ("kind", "worker", "evidence", "action", "cost_s")
-# The display name of a round, indexed by the order of its highest derivative.
+# The name shown for a round, indexed by the highest derivative that it computes (0, 1 or 2).
 _KINDS = ("sums", "gradients", "Hessians")
-# If a worker's blocks form more ranges than this, only their count is shown.
+# A worker's blocks are shown as ranges, such as "0-7, 12". If that would take more ranges than
+# this, only the number of blocks is shown.
 _MAX_RANGES = 4
-# A delay is reported only if it reaches both this many seconds and this fraction of the fit's time.
+# `diagnose` reports a delay only if it lasts at least `_MIN_LOST_S` seconds and takes at least
+# `_MIN_LOST_FRACTION` of the fit's time.
 _MIN_LOST_S = 1.0
 _MIN_LOST_FRACTION = 0.2
 # These events indicate that a worker was slow rather than lost.
@@ -77,10 +79,12 @@ class WorkerTimes:
 
     def __init__(self) -> None:
         # `_rows` maps each worker to its row of `_times_s`. Column 0 is the worker's total compute
-        # time. Columns 1 and 2 are a copy of `_sums_s` from just before the worker's first round.
+        # time. Columns 1 and 2 hold the values that `_sums_s` had when the worker joined, so that
+        # earlier rounds can be subtracted.
         self._rows: dict[str, int] = {}
         self._times_s = np.empty((0, 3))
-        self._sums_s = np.zeros(2)  # sums over all rounds: longest compute time, and wall time
+        # Two running totals over all rounds: the busiest worker's compute time, and the wall time.
+        self._sums_s = np.zeros(2)
         # The last round's workers and their indices in `_times_s`, cached since they rarely change.
         self._last: list[str] = []
         self._last_rows: list[int] = []
@@ -105,7 +109,7 @@ class WorkerTimes:
         return busy_s
 
     def describe(self) -> dict[str, dict[str, Any]]:
-        """Return each worker's seconds per activity, and the blocks that it holds."""
+        """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
         times_s = self._times_s
         computing_s, (busiest_s, wall_s) = times_s[:, 0], (self._sums_s - times_s[:, 1:]).T
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
@@ -147,15 +151,16 @@ class History:
     started_s: float = field(default_factory=time.time)
     ended_s: float | None = None
     ending: str = ""  # why the fit stopped
-    stage: str = ""  # the current stage
-    stages_s: dict[str, float] = field(default_factory=dict)  # duration of each earlier stage
+    stage: str = ""  # what the fit is doing now, such as "reading the rows"
+    stages_s: dict[str, float] = field(default_factory=dict)  # seconds spent in each earlier stage
     run: RunSpec | None = None  # None until the size of the data is known
     workers: WorkerTimes = field(default_factory=WorkerTimes)
-    rows: list[dict[str, object]] = field(default_factory=list)  # one per round
+    # The rows of ``history_``, one per round.
+    rows: list[dict[str, object]] = field(default_factory=list)
     # One entry per fault event.
     faults: list[dict[str, object]] = field(default_factory=list)
-    # The solver, why it was chosen, and where the fit ran. For vertically partitioned data,
-    # `layout` says whether the column parts were joined into whole rows, and why.
+    # The solver's name, why it was chosen, and where the fit ran. If the columns are split across
+    # workers, `layout` says whether they were joined into whole rows for training, and why.
     solver: str = ""
     why: str = ""
     where: str = ""
@@ -256,11 +261,13 @@ class History:
         Returns
         -------
         DataFrame
-            Its ``attrs`` hold `solver`, `why`, `where` and `layout` (see `History`), and the
-            `environment`: the library versions and BLAS kernels of this process. Its columns:
+            Its ``attrs`` record the `solver`, `why` it was chosen, `where` the fit ran, and the
+            `environment` (library versions and BLAS kernels). For vertically partitioned data, they
+            also record the `layout`; see `History`. The columns are:
 
             - `round`: the index of the round.
-            - `objective`: at the evaluated point, or at the final solution in the last row.
+            - `objective`: the objective at the parameters that the round evaluated. The last row
+              has the objective of the final solution.
             - `validation_loss`: the objective on the validation set; only present if there is one.
             - `gap`: an upper bound on the relative optimality gap.
             - `seconds`: the wall time.
@@ -330,7 +337,8 @@ _ADVICE = {
     "uneven load": "Split the data into more blocks, which can be moved to other workers",
     "messages": "Use fewer workers, larger blocks or Runtime(client='local')",
 }
-# These training plans are suggested as an alternative fix, if the estimator supports them.
+# For some causes of delay, a description of an alternative fix and its `Runtime` settings. The fix
+# is only suggested if the estimator supports these settings.
 _OTHER_PLANS: dict[str, tuple[str, dict[str, Any]]] = {
     "uneven load": ("do not wait for the slowest", {"consistency": "async"}),
     "messages": ("send smaller ones", {"consistency": "async", "compression": "int8"}),
@@ -342,8 +350,8 @@ def diagnose(
 ) -> Diagnosis:
     """Detect problems that affected the result of a fit or cost it significant time.
 
-    ``has_plan`` returns whether the estimator supports a training plan. Only supported plans are
-    recommended.
+    ``has_plan`` tells whether the estimator supports a `TrainingPlan`, such as asynchronous
+    training. It is used to avoid recommending settings that the estimator would reject.
     """
     min_s = max(_MIN_LOST_S, _MIN_LOST_FRACTION * float(history["seconds"].sum()))
     candidates = [*_detect_faults(history, faults), *_detect_delays(history, faults)]
@@ -373,8 +381,8 @@ def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
         evidence = f"those of {_list_workers(events)} disagree with the others: "
         yield "wrong gradients", evidence + events["evidence"].iloc[0], math.inf
     if not (events := faults[kinds == TOO_FAR]).empty:
-        # If the last round has a bound on the optimality gap, the result can be trusted and the fit
-        # has only lost time.
+        # Steps that were too large may have spoilt the result. But if the last round has a bound on
+        # the optimality gap, the result can be trusted and the fit has only lost time.
         is_certified = history["gap"].notna().iloc[-1]
         lost_s = events["cost_s"].sum() if is_certified else math.inf
         yield "steps that are too long", events["evidence"].iloc[-1], lost_s
@@ -403,7 +411,7 @@ def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
     """Yield (cause, evidence, seconds lost) for each delay that the round timings reveal."""
     if history.empty:  # single-pass fits have no rounds
         return
-    # On average, a worker waits for the difference between the longest and the mean compute time.
+        # The mean waiting time in a round is the longest compute time minus the mean compute time.
     waits_s = history["busy_s"] * (1.0 - 1.0 / history["balance"])
     worst = history.iloc[int(waits_s.to_numpy().argmax())]
     yield (

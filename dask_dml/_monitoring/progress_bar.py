@@ -16,7 +16,7 @@ from dask_dml._utils.config import DELAY_S, is_in_notebook, shows_progress_bars
 if TYPE_CHECKING:
     from tqdm import tqdm
 
-# The estimate of the remaining time is unreliable, and hidden, until this fraction is done.
+# The remaining time is shown only after this fraction of the fit, as earlier estimates are poor.
 _MIN_FRACTION_FOR_ETA = 0.1
 
 # The bar is redrawn at this interval in seconds, even if no event arrives.
@@ -48,9 +48,8 @@ class ProgressBar:
 
     def __init__(self) -> None:
         self._bar: tqdm[Any] | None = None
-        self._first: tuple[float, float] | None = (
-            None  # (fraction done, time) after the first round
-        )
+        # The (fraction done, time) after the first round, which is the baseline for the speed.
+        self._first: tuple[float, float] | None = None
         self._is_in_rounds = False
 
     def __call__(self, event: Event) -> None:
@@ -72,8 +71,8 @@ class ProgressBar:
             self._start(bar, event.run)
         elif isinstance(event, RoundEnded):
             fraction, now_s = self._estimator.update(event), time.monotonic()
-            # Measure the speed from the end of the first round seen here. That round includes
-            # compilation, and earlier ones may come from a checkpoint.
+            # Measure the speed from the end of the first round that this bar sees. That round is
+            # slowed by compilation, and any rounds before it were restored from a checkpoint.
             self._first = self._first or (fraction, now_s)
             done, elapsed_s = fraction - self._first[0], now_s - self._first[1]
             text = f"round {event.round + 1}, objective {event.objective:.6g}"
@@ -107,7 +106,7 @@ class ProgressBar:
         from tqdm import tqdm
 
         self._bar = tqdm(total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, file=_stream())
-        # If `close` is never called, garbage collection stops the thread and removes the handler.
+        # If `close` is never called, this finaliser stops the redraw thread and restores logging.
         self._end = weakref.finalize(self, _BarHandler(self._bar).end)
 
     def _start(self, bar: tqdm[Any], run: RunSpec) -> None:
@@ -152,9 +151,9 @@ class _ProgressEstimator:
 
 
 class _BarHandler(logging.Handler):
-    """Keeps a bar's clock ticking, and prints the fit's warnings next to the bar.
+    """Redraws a bar regularly to update its elapsed time, and prints the fit's warnings above it.
 
-    Otherwise the warnings would go to stderr, which a notebook displays as an error.
+    Without this handler, the warnings would go to stderr, which a notebook displays as an error.
     """
 
     def __init__(self, bar: tqdm[Any]) -> None:
@@ -189,7 +188,8 @@ def _redraw(bar: tqdm[Any]) -> None:
     elapsed_s = bar.format_dict["elapsed"]
     if elapsed_s >= DELAY_S:
         bar.refresh()
-        bar.last_print_t = bar.start_t + elapsed_s  # or `close` would not print a newline
+        # tqdm prints the final newline only if it knows that the bar has been drawn.
+        bar.last_print_t = bar.start_t + elapsed_s
 
 
 def _should_log(record: logging.LogRecord) -> bool:

@@ -39,13 +39,14 @@ class TrackedCall:
 
     owner: Any
     history: History
-    callbacks: Sequence[Callback]  # includes the history
+    callbacks: Sequence[Callback]  # `history`, any progress bars and the user's callbacks
     size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
 
     def emit(self, event: Any, *, internal_only: bool = False) -> None:
         """Send an event to the callbacks.
 
-        ``internal_only`` skips user callbacks, and must be set for events from other threads.
+        With ``internal_only``, only the history and progress bars receive the event. Set it when
+        calling from another thread, so that user callbacks always run in the caller's thread.
         """
         for callback in self.callbacks:
             if isinstance(callback, History | ProgressBar) or not internal_only:
@@ -56,8 +57,8 @@ class TrackedCall:
         self.emit(StageStarted(self.history.estimator, stage))
 
 
-# The call that is being tracked. The reference is weak because Dask's asyncio tasks keep the
-# context they were started in, which would keep the callbacks and their data alive.
+# A weak reference to the call that is being tracked. Dask's asyncio tasks hold on to the context in
+# which they started, so a strong reference would keep the callbacks and their data alive.
 _call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 
 
@@ -65,8 +66,9 @@ _call: ContextVar[ref[TrackedCall] | None] = ContextVar("call", default=None)
 def track_call(
     owner: Any, client: Client | Literal["local"] | None = None, callbacks: Sequence[Callback] = ()
 ) -> Iterator[TrackedCall]:
-    """Track the stages of a call. A nested call on the same ``owner`` joins the outer one.
+    """Report the progress of a call, such as ``fit``, on the estimator or function ``owner``.
 
+    A nested call on the same ``owner`` is reported as part of the outer call.
     ``client`` has the same meaning as in `Runtime`.
     """
     known = _call.get()
@@ -116,7 +118,7 @@ def _get_dashboard_client(client: Client | Literal["local"] | None) -> Client | 
 
 @contextmanager
 def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[None]:
-    """Report once if this process or a worker JIT-compiles functions, which takes seconds."""
+    """Tell the user, once, when this process or a worker spends seconds on JIT compilation."""
     logger = logging.getLogger(COMPILING_LOGGER)
     # A progress bar shows compilation as a stage. Without one, a single message is logged on behalf
     # of this process and all its workers.

@@ -28,7 +28,7 @@ def attach(
     load, list_names, names = lazy_loader.attach_stub(package, filename)
 
     def load_or_advise(name: str) -> Any:
-        # We avoid AttributeError because `from ... import` would replace its message.
+        # An AttributeError would not do, because `from ... import` discards its message.
         if name in _ALTERNATIVES:
             raise ModuleNotFoundError(f"{package} has no {name}: use {_ALTERNATIVES[name]}")
         return load(name)

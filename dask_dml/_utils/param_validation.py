@@ -42,12 +42,14 @@ Count = Annotated[int, "an integer >= 1", lambda value: value >= 1 and value % 1
 BinCount = Annotated[int, "an integer from 2 to 255", lambda value: value in range(2, 256)]
 
 _NO_EFFECT = "no effect"
-# scikit-learn's sentinel defaults, which are accepted but not listed in error messages.
+# scikit-learn uses these strings as placeholder defaults. We accept them, but do not list them
+# among the valid choices in error messages.
 _SENTINEL_DEFAULTS = ("deprecated", "warn")
 
 # Arguments that exist in dask-ml but not here. Each name maps to one of:
 # - None: any value is accepted and ignored.
-# - (values, advice): the listed values are ignored, and any other raises an error with the advice.
+# - (values, advice): the listed values are accepted and ignored. Any other value raises an error,
+#   and `advice` is the part of its message that says what to use instead.
 _DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
     "C": ([math.inf], "use alpha, such as Ridge(alpha=1 / (2 * C))"),
     "aggressiveness": ([3], "use factor"),
@@ -82,10 +84,15 @@ _DASK_ML_ARGUMENTS: dict[str, tuple[list[Any], str] | None] = {
 
 
 def accepts_dask_ml_arguments(function: Callable[P, T]) -> Callable[P, T]:
-    """Make a function ignore harmless dask-ml arguments, and suggest replacements for others."""
+    """Decorate a function so that it accepts keyword arguments that exist only in dask-ml.
+
+    An argument that would have no effect here is ignored. Any other raises an error that suggests a
+    replacement.
+    """
     signatures = (inspect.signature(function, follow_wrapped=follow) for follow in (True, False))
-    # `legacy_names` is pickled along with the wrapper, so it is a sorted list. A set pickles in
-    # varying order, so Dask could not hash an estimator subclass that is defined in a script.
+    # `legacy_names` is pickled along with the wrapper, so we use a sorted list rather than a set. A
+    # set pickles in varying order, which would stop Dask from computing a deterministic token for
+    # an estimator subclass that is defined in a script.
     legacy_names = sorted(
         _DASK_ML_ARGUMENTS.keys() - {name for own in signatures for name in own.parameters}
     )
@@ -155,7 +162,10 @@ def _complete_doc(cls: type) -> str:
 
 
 def _split_doc(cls: type) -> dict[str, str]:
-    """Split a class's own docstring into sections by title; the summary has the title ""."""
+    """Split a class's own docstring into a dict from section title to section text.
+
+    The text before the first section is stored under the empty string.
+    """
     doc = inspect.cleandoc(vars(cls).get("__doc__") or "")
     first, *others = re.split(r"\n\n(?=\w+\n---)", doc)
     return {"": first} | {title: text for title, _, text in (o.split("\n", 2) for o in others)}
@@ -186,8 +196,8 @@ def is_unset(value: Any) -> bool:
 def check_parameters(estimator: Any) -> None:
     """Validate an estimator's parameters against their type annotations.
 
-    Annotations are matched by name. `bool`, `Literal` and the numeric types defined in this module
-    are checked, each optionally with ``| None`` or ``| Literal["deprecated"]``.
+    The annotations are read as strings. Only `bool`, `Literal` and the numeric types defined in
+    this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``.
     """
     for parameter in fields(estimator):
         name, value = parameter.name, getattr(estimator, parameter.name)
@@ -221,7 +231,7 @@ def check_choice(estimator: Any, name: str, *choices: Any) -> None:
         return
     argument = f"{type(estimator).__name__}({name}="
     *others, last = [repr(choice) for choice in choices if choice not in _SENTINEL_DEFAULTS]
-    if not others:  # Only scikit-learn implements the other variants of this model.
+    if not others:  # We support only one value, so the message suggests scikit-learn for the rest.
         raise IncompatibleError(
             f"{argument}{value!r}) is not available here: use {name}={last}, or scikit-learn"
         )

@@ -1,4 +1,4 @@
-"""The steps of nested scikit-learn pipelines."""
+"""Helpers for iterating over the steps of nested scikit-learn pipelines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sklearn.pipeline import Pipeline
 def flatten_pipeline(estimator: Any) -> list[Any]:
     """List the estimators of a nested pipeline, leaving out placeholders such as "passthrough".
 
-    An estimator that is not a pipeline is its own single step.
+    If ``estimator`` is not a pipeline, the list contains just that estimator.
     """
     if isinstance(estimator, Pipeline):
         return [step for _, each in estimator.steps for step in flatten_pipeline(each)]
@@ -19,9 +19,10 @@ def flatten_pipeline(estimator: Any) -> list[Any]:
 
 
 def iter_steps(model: Any) -> Iterator[Any]:
-    """Yield the steps of a fitted model, replacing each search by its best estimator.
+    """Yield the steps of a fitted model.
 
-    A model that has no steps is yielded itself.
+    A hyperparameter search is replaced by the steps of its best estimator. If the model is neither
+    a pipeline nor a search, the model itself is yielded.
     """
     for step in flatten_pipeline(model) or [model]:
         if hasattr(step, "best_estimator_"):

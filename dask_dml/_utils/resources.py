@@ -11,7 +11,7 @@ import psutil
 
 
 def n_cores() -> int:
-    """Count the cores that this process may use, as Dask does: by affinity and container quota."""
+    """Count the cores that this process may use, given its CPU affinity and container quota."""
     return int(dask.system.CPU_COUNT)
 
 
@@ -44,8 +44,8 @@ def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
     with suppress(OSError):  # This file exists only on Linux.
         own = (root / "proc/self/cgroup").read_text(encoding="utf-8").rpartition("::")[2].strip()
     folder = top / own.lstrip("/")
-    # The limits of all ancestor cgroups apply too. `top` is included, because inside a container it
-    # is the container's cgroup.
+    # The limits of all ancestor cgroups apply too. We include the root cgroup, `top`, because
+    # inside a container the root holds the container's own limit.
     for group in (folder, *folder.parents):
         with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
             limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))

@@ -1,9 +1,9 @@
 """Serialisation of nested values, dataclasses and named tuples as JSON plus named arrays.
 
-Saved models, checkpoints and the parameter server's snapshots all use it. Values come back with the
-same types and bits, except that a NaN written in the JSON loses its sign and payload. Nothing is
-pickled, and encoded data cannot name code to import: `decode` only creates the classes that its
-caller allows.
+Saved models, checkpoints and the parameter server's snapshots all use this format. Decoded values
+have their original types and are bit-for-bit identical, except that a NaN written in the JSON loses
+its sign and payload bits. Nothing is pickled, and decoding never imports code: `decode` only
+creates instances of the classes that its caller allows.
 
 None, booleans, finite numbers, strings, lists and dicts with string keys are written as they are.
 Any other value becomes a JSON object with a single key, its *tag*, such as ``{"float": "inf"}``,
@@ -24,11 +24,11 @@ import msgpack
 import numpy as np
 from numpy.typing import NDArray
 
-LENGTH = struct.Struct("<Q")  # a length prefix, in bytes
-_ALIGNED_BYTES = 16  # packed arrays start at offsets that are multiples of this
+LENGTH = struct.Struct("<Q")  # binary format of the prefix that gives a length in bytes
+_ALIGNED_BYTES = 16  # `pack` starts each array at a byte offset that is a multiple of this.
 _NUMERIC_KINDS = "biufc"
-# Dict keys become part of array names, and so of file names. In those names, a key that does not
-# match this pattern is replaced by its index in the dict.
+# An array is named after the dict keys that lead to it, and that name may be used as a file name.
+# If a key does not match this pattern, the name uses the key's position in the dict instead.
 _SAFE_KEY = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 _SCALARS = {np.dtype(code).name: np.dtype(code).type for code in "?bhiqBHIQefd"}
 
@@ -57,7 +57,9 @@ def encode(
     get_state: Callable[[Any], Mapping[str, Any] | None] = get_fields,
     inline_below: float = 0,
 ) -> Encoded:
-    """Encode a value. Its numeric arrays are named by their path, such as "trees.values".
+    """Encode a value as JSON data plus a dict of its numeric arrays.
+
+    Each array is named after its location within ``value``, such as "trees.values".
 
     ``get_state(obj)`` returns the keyword arguments from which `decode` can rebuild ``obj``. If it
     returns None, the object cannot be stored and a TypeError is raised.
@@ -127,7 +129,7 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
     """
 
     def read(data: Any) -> Any:
-        if isinstance(data, list | tuple):  # messages deliver lists as tuples
+        if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
             return [read(item) for item in data]
         if not isinstance(data, dict):
             return data
@@ -145,7 +147,10 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
 
 
 def _tag_builtin(value: Any) -> tuple[str, Any] | None:
-    """Return the tag and content of a Python or NumPy value that JSON lacks, or else None."""
+    """Convert a Python or NumPy value that has no JSON equivalent, such as a tuple or a dtype.
+
+    Returns the name of its type and its content in simpler types, or None if it is not supported.
+    """
     if type(value) is tuple:
         return "tuple", [*value]
     if isinstance(value, set | frozenset):
@@ -209,7 +214,10 @@ def from_bytes(content: bytes) -> Any:
 
 
 def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
-    """Lay out a MessagePack header and numeric arrays as buffers, without copying the arrays."""
+    """Return a list of buffers that hold a MessagePack header followed by the numeric arrays.
+
+    Contiguous arrays are not copied.
+    """
     specs, pieces = {}, []
     for name, array in arrays.items():
         specs[name] = array.shape, array.dtype.str
@@ -219,7 +227,7 @@ def pack(header: Any, arrays: Mapping[str, NDArray[Any]]) -> list[Any]:
 
 
 def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArray[Any]]]:
-    """Return the header and the arrays from ``frame``, the concatenated buffers from `pack`.
+    """Return the header and the arrays in ``frame``, which holds the joined output of `pack`.
 
     The arrays are views into ``frame`` if it is writable, and copies otherwise.
     """
@@ -228,7 +236,8 @@ def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArra
     header, specs = msgpack.unpackb(head, use_list=False, strict_map_key=False)
     arrays = {}
     for name, (shape, code) in specs.items():
-        if (dtype := np.dtype(code)).kind not in _NUMERIC_KINDS:  # objects would be raw pointers
+        # An object array would interpret the received bytes as raw pointers, which is unsafe.
+        if (dtype := np.dtype(code)).kind not in _NUMERIC_KINDS:
             raise ValueError(f"array {name!r} has {dtype}, expected numbers")
         end += len(_padding(end))
         array: NDArray[Any] = np.ndarray(shape, dtype, frame, end)

@@ -1,8 +1,9 @@
-"""CPU affinity and busy-waiting for the client and its local workers during short rounds.
+"""CPU pinning and busy-waiting, which speed up short training rounds on a local cluster.
 
-On a virtual machine, the host takes an idle core away, and returns it late and with cold caches.
-This costs boosted trees up to a quarter of their run time. So, as in OpenMP, the thread that serves
-RPCs is pinned to its own cores and spins briefly after each reply. This is only possible on Linux.
+When a core of a virtual machine goes idle, the host reassigns it. The core comes back after a
+delay, and with cold caches. This costs boosted trees up to a quarter of their run time. So, as in
+OpenMP, the worker thread that serves RPCs is pinned to its own cores and busy-waits briefly after
+each reply. This is only possible on Linux.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from typing import Any
 
 from dask_dml._utils.resources import n_cores
 
-# Number of seconds to spin. If rounds are short, the next RPC usually arrives within this time.
+# How long a worker busy-waits after a reply, in seconds. If training rounds are short, the next RPC
+# usually arrives within this time.
 _SPIN_S = 0.015
 # We need libc for `sched_getcpu`, which `os` lacks, and for a `sched_yield` that releases the GIL.
 _libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
@@ -40,7 +42,8 @@ def pin_to_cores(number: int, n_workers: int) -> None:
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         cores = sorted(os.sched_getaffinity(os.getpid()))
-        # We do not pin under a CPU quota, because spinning would use up the quota.
+        # If a CPU quota allows fewer cores than are visible, we do not pin. Pinned threads
+        # busy-wait, which would use up the quota.
         can_pin = n_workers <= len(cores) <= n_cores()
         os.sched_setaffinity(0, cores[number::n_workers] if can_pin else cores)
 
@@ -56,20 +59,21 @@ def spin_wait(connection: socket.socket) -> None:
             with suppress(BlockingIOError):
                 connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
                 return
-            _libc.sched_yield()  # Other threads take precedence.
+            _libc.sched_yield()  # Let any other thread that is ready to run use the core first.
 
 
 class HelperThreads:
-    """A thread pool for the client's own computations between two RPCs. Call `close` when done.
+    """A thread pool for computations on the client between RPCs. Call `close` when done.
 
-    Busy-waiting workers make their cores look occupied, so Linux would put a helper thread on the
-    same core as the thread that calls `run`. We therefore exclude that core from the helpers'
-    affinity.
+    Busy-waiting workers make their cores look occupied, so Linux would schedule the pool's threads
+    on the same core as the thread that calls `run`. We therefore exclude the caller's core from the
+    CPU affinity of the pool's threads.
     """
 
     def __init__(self) -> None:
         self._max_helpers = n_cores() - 1
-        self._avoided: dict[int, int | None] = {}  # excluded core, by native thread ID
+        # Maps the native ID of each pool thread to the core that it may not run on, if any.
+        self._avoided: dict[int, int | None] = {}
         self._pool = ThreadPoolExecutor(
             max(self._max_helpers, 1),
             thread_name_prefix="dml-helper",
@@ -77,7 +81,7 @@ class HelperThreads:
         )
 
     def run(self, function: Callable[[int], None], numbers: Sequence[int]) -> None:
-        """Call ``function`` once for each number, on this thread or on a helper."""
+        """Call ``function`` on each of ``numbers``, using both this thread and the pool."""
         remaining = iter(numbers)  # The GIL ensures that each number goes to only one thread.
 
         def work() -> None:

@@ -21,20 +21,23 @@ from dask_dml._utils.typing import Array
 
 
 class _Centers(NamedTuple):
-    """The centres relative to the origin, padded for SIMD loads."""
+    """The cluster centres in the layouts that the SIMD kernel needs, with `origin` subtracted."""
 
-    panels: Array  # negated and transposed in groups of eight, shape (groups, p, 8)
+    # The negated centres, split into groups of eight. Each group is transposed, so the shape is
+    # (n_groups, n_features, 8).
+    panels: Array
     half_squares: Array  # half the squared norm of each centre
-    flat: Array  # the centres concatenated, followed by eight zeros
+    # All centres in one 1-D array, followed by eight zeros that keep SIMD loads in bounds.
+    flat: Array
 
 
 class _Assignment(NamedTuple):
-    """The outputs of a kernel; see `assign_rows`."""
+    """The arrays that a kernel fills when it assigns n samples to k clusters."""
 
-    weights: Array  # shape (k,)
-    sums: Array  # shape (k, p)
-    labels: NDArray[np.int32]  # shape (n,)
-    distance2: Array  # shape (n,)
+    weights: Array  # total sample weight of each cluster, shape (k,)
+    sums: Array  # weighted sum of each cluster's samples, shape (k, p)
+    labels: NDArray[np.int32]  # index of each sample's nearest centre, shape (n,)
+    distance2: Array  # squared distance from each sample to that centre, shape (n,)
 
 
 _ASSIGNMENT = record(
@@ -58,7 +61,7 @@ def assign_rows(
 
     Ties go to the centre with the lowest index.
 
-    - ``pieces`` yields the samples (n, p) in consecutive batches, which are overwritten.
+    - ``pieces`` yields the n samples in consecutive batches. The batches are modified in place.
     - ``centers`` has shape (k, p).
     - ``origin`` (p,) is subtracted from the samples and the centres, to preserve precision.
     - ``weight``, ``labels`` and ``distance2`` have shape (n,).
@@ -128,7 +131,8 @@ def _assign(
             labels[i] = nearest
             w = weight[i] if len(weight) > 0 else 1.0
             # We recompute the distance directly, because deriving a small distance from `scores`
-            # suffers from cancellation. The last rows are copied, to keep SIMD loads in bounds.
+            # suffers from cancellation. A row near the end of `rows` is first copied to a padded
+            # buffer, so that SIMD loads do not read past the end of the array.
             at = i * p
             sum_squares = splat(0.0)
             if at + p + LANES > rows.size:
@@ -154,8 +158,9 @@ def assign_sparse_rows(
     labels: NDArray[np.int32],
     distance2: Array,
 ) -> tuple[Array, Array]:
-    """Like `assign_rows`, but for a canonical CSR matrix, of which only stored values are read."""
-    # Features with implicit zeros need no shift, as their mean is small relative to their spread.
+    """Like `assign_rows`, but for a CSR matrix in canonical format, which is never densified."""
+    # We subtract `origin` only from features that store a value in every row. The other features
+    # lose no precision without it, because their mean is small relative to their spread.
     _, unshifted = split_center(implicit_rows(X), origin)
     shift = origin - unshifted
     by_feature = np.subtract(centers.T, shift[:, None], order="C")
@@ -202,7 +207,8 @@ def _assign_sparse(
             if scores[c] < scores[nearest]:
                 nearest = c
         w = weight[i] if len(weight) > 0 else 1.0
-        # Sum in the same order as `squares`, so that a row equal to its centre has distance 0.
+        # `covered` adds up the features in the same order as `squares` did. The two sums then
+        # cancel exactly if the row equals its centre, which gives a distance of 0.
         sum_squares, covered = 0.0, 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]

@@ -40,9 +40,9 @@ class KMeans(
     Each iteration makes one pass over the data, which is never gathered in one place. Labels and
     distances are lazy if the input is lazy, and sparse input is never densified.
 
-    No samples are drawn from federated data. Instead, the initial centres come from repeatedly
-    splitting clusters, and a block withholds its sums for any cluster that contains fewer than
-    three of its samples.
+    With federated data, individual samples never leave their party. The initial centres are
+    therefore found by repeatedly splitting clusters. If a block of data has fewer than three
+    samples in a cluster, it does not report their sum.
 
     Parameters
     ----------
@@ -50,14 +50,15 @@ class KMeans(
     init : {"k-means||", "k-means++", "random"}, callable or array-like of shape (n_clusters, p)
         Initialisation method:
 
-        - "k-means||" and "k-means++" both run k-means||, the scalable variant of k-means++, which
-          clusters a random subsample enriched with distant points.
+        - "k-means||" and "k-means++" both run k-means||, the scalable variant of k-means++. It
+          clusters a random subsample, to which it adds samples that are far from the centres.
         - "random" picks the centres at random from a subsample.
         - A callable ``init(sample, n_clusters, random_state)`` must return the centres.
         - An array gives the initial centres.
     n_init : int or "auto"
-        Number of runs on the subsample. The best one is then refined on the full data. "auto" means
-        1 for "k-means++", as in scikit-learn, and 10 otherwise.
+        Number of times that k-means is run on a subsample, with different seeds. The best result is
+        then refined on the full data. "auto" means 1 for "k-means++", as in scikit-learn, and 10
+        otherwise.
     max_iter : int
         Maximum number of iterations.
     tol : float
@@ -74,7 +75,8 @@ class KMeans(
         The centres. They are float32 for float32 input, although sums always use float64.
     labels_ : ndarray, dask Series or dask array of shape (n,)
         Cluster index of each training sample, as returned by `predict`. Labels are not stored in a
-        saved model. Lazy labels are not pickled either, since they refer to the training data.
+        saved model. If they are a Dask collection, they are also left out when the model is
+        pickled, since they refer to the training data.
     inertia_ : float
         Weighted sum of the squared distances from the samples to their nearest centres.
 

@@ -1,4 +1,4 @@
-"""Lloyd's algorithm for k-means, and the queries that it runs on the blocks.
+"""Lloyd's algorithm for k-means, and the computations that it runs on each block of data.
 
 Each iteration assigns every sample to its nearest centre, and then moves every centre to the mean
 of its samples. Products and sums are computed relative to an origin near the centres, so features
@@ -31,7 +31,10 @@ _ROWS = frozenset({"X", "sample_weight"})
 
 
 def choose_origin(centers: Array) -> Array:
-    """Return the feature-wise median of centres (k, p), which is exact for constant features."""
+    """Return a reference point to subtract from the data: the feature-wise median of the centres.
+
+    Unlike a mean, the median has no rounding error, so a constant feature becomes exactly zero.
+    """
     middle = len(centers) // 2
     return np.array(np.partition(centers, middle, axis=0)[middle], np.float64)
 
@@ -55,7 +58,7 @@ def _dense_or_csr(X: Any) -> Any:
 class ClusterSums(SumRecord):
     """Per-cluster sums over the assigned samples, from which the new centres are computed."""
 
-    weight: Array  # shape (k,)
+    weight: Array  # total sample weight of each cluster, shape (k,)
     sums: Array  # weighted sums of the samples relative to an origin, shape (k, p)
     inertia: float  # weighted sum of the squared distances to the centres
 
@@ -73,7 +76,8 @@ class Nearest:
 
     - ``labels`` (n,): the index of each sample's nearest centre.
     - ``distance2`` (n,): the squared distance to that centre.
-    - ``sums``: the `ClusterSums`, relative to ``origin``, which `choose_origin` picks by default.
+    - ``sums``: the total weight and the weighted sum of each cluster's samples, as `ClusterSums`.
+      ``origin`` is subtracted from the samples first, and defaults to ``choose_origin(centers)``.
     """
 
     def __init__(
@@ -126,8 +130,8 @@ class PartySums(ClusterSums):
 class PartyAssignment(Query[PartySums]):
     """An `Assignment` for federated data, which withholds the sums of very small clusters.
 
-    A sum over a single sample would reveal that sample, so a block reports zeros for clusters that
-    contain very few of its samples. Only the total inertia includes all samples.
+    A sum over a single sample would reveal that sample. If a block has very few samples in a
+    cluster, it therefore reports zeros for that cluster. The total inertia still counts them.
     """
 
     centers: Array
@@ -164,13 +168,16 @@ class Inertia(Query[np.float64]):
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """The result of `SelectDistantRows`. Adding two keeps the ``n_rows`` with the largest keys."""
+    """Samples chosen by `SelectDistantRows`. Adding two results keeps the top-ranked samples."""
 
     n_rows: int  # maximum number of samples to keep
-    keys: Array  # squared distances or random sampling keys, shape (m,), descending
-    rows: Any  # shape (m, p), float64; CSR unless the blocks are dense
-    weight: Array  # shape (m,)
-    total: float  # sum of the unnormalised sampling probabilities of all candidates
+    # The values by which the samples are ranked, in descending order, shape (m,). They are squared
+    # distances when selecting the farthest samples, and random numbers when sampling.
+    keys: Array
+    rows: Any  # the samples as float64, shape (m, p); dense for dense input, and CSR otherwise
+    weight: Array  # their sample weights, shape (m,)
+    # Sum of the unnormalised sampling probabilities of all samples, whether selected or not.
+    total: float
 
     def __add__(self, other: Self) -> Self:
         keys = np.concatenate([self.keys, other.keys])
@@ -196,13 +203,15 @@ class SelectDistantRows(Query[SelectedRows]):
 
     References
     ----------
-    Efraimidis & Spirakis 2006. Their random keys make the result independent of the block layout.
+    Efraimidis & Spirakis 2006. Their method ranks the samples by random keys, so the result does
+    not depend on how the data is split into blocks.
     """
 
     centers: Array  # shape (c, p)
     n_rows: int
     seed: int | None = None
-    row_chunks: tuple[int, ...] = ()  # block sizes, from which global row indices are derived
+    # The number of rows in each block, used to compute a row's index in the whole dataset.
+    row_chunks: tuple[int, ...] = ()
 
     reads = _ROWS
     what = "rows far from their centers"
@@ -232,10 +241,13 @@ class LloydState(State):
     """State of `Lloyd`."""
 
     centers: Array  # shape (k, p)
-    # The stopping reason, once the centres are final. One more pass then computes the inertia.
+    # Why the iteration stopped, or "" while the centres may still move. After it is set, one more
+    # pass over the data computes the inertia of the final centres.
     ending: str = ""
     n_filled: int = 0  # number of non-empty clusters in the last assignment
-    pending: ClusterSums  # sums of the last assignment, kept while empty clusters are relocated
+    # If the last pass left some clusters empty, its per-cluster sums are kept here while an extra
+    # pass finds samples to move into those clusters.
+    pending: ClusterSums
 
 
 class Lloyd(Solver[LloydState]):
@@ -247,7 +259,8 @@ class Lloyd(Solver[LloydState]):
             max_iter,
             center_shift_tol,
         )
-        # The origin is fixed, so that the same assignment gives bit-for-bit identical centres.
+        # Sums are computed relative to this point. It never changes, so that the same cluster
+        # assignment always gives bit-for-bit identical centres.
         self._origin = choose_origin(initial_centers)
 
     def start(self) -> LloydState:
@@ -290,7 +303,10 @@ class Lloyd(Solver[LloydState]):
 
 
 class PartyLloyd(Lloyd):
-    """Lloyd's algorithm using only aggregates. Empty clusters are not relocated to a sample."""
+    """Lloyd's algorithm for federated data, where only per-cluster sums may be shared.
+
+    An empty cluster keeps its centre, because moving it onto a sample would reveal that sample.
+    """
 
     def ask(self, state: LloydState) -> Query[Any]:
         return PartyAssignment(state.centers, self._origin)
@@ -302,7 +318,10 @@ class PartyLloyd(Lloyd):
 def _relocate_empty_clusters(
     assigned: ClusterSums, centers: Array, origin: Array, farthest: SelectedRows
 ) -> ClusterSums:
-    """Move one of the farthest samples out of its current cluster into each empty cluster."""
+    """Return new cluster sums in which each empty cluster gets one of the ``farthest`` samples.
+
+    The sample is removed from its current cluster, unless that would leave the cluster empty.
+    """
     weight, sums = assigned.weight.copy(), assigned.sums.copy()
     empty = np.flatnonzero(weight == 0.0)
     for cluster, row, w in zip(empty, dense(farthest.rows), farthest.weight, strict=False):

@@ -1,8 +1,8 @@
 """Initialisation of k-means: the best of several runs on a small, weighted set of points.
 
-Normally, the points are a random sample, to which k-means|| adds samples far from the current
-centres. Federated data must not be sampled, so there the points are the means of many small
-clusters, which are obtained by repeatedly splitting larger ones.
+Normally, the points are a random subsample of the data, to which k-means|| adds samples that are
+far from the current centres. Federated data must not be sampled. In that case, the points are the
+means of many small clusters, which are obtained by repeatedly splitting larger ones.
 
 References
 ----------
@@ -40,15 +40,17 @@ from dask_dml.cluster._lloyd import (
 )
 from dask_dml.errors import DataError
 
-# The first draw samples the whole dataset. Later draws favour samples that are far from the centres
-# and from earlier draws.
+# Number of sampling passes ("draws") that k-means|| makes. The first is an ordinary random sample.
+# Later ones favour samples that are far from the centres and from the samples added since.
 _N_DRAWS = 3
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
-_SWAPS_PER_CENTER = 3  # local search steps per centre in each run
-_MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each run on the sample
-_POINTS_PER_CENTER = 4  # number of small clusters that splitting creates per final cluster
-# A cluster is split by placing two centres this far from its mean, relative to its radius.
+_SWAPS_PER_CENTER = 3  # Local search tries this many centre replacements per cluster.
+_MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each k-means run on the subsample
+# Federated data is first divided into this many small clusters for each cluster requested.
+_POINTS_PER_CENTER = 4
+# To split a cluster, we place two new centres on opposite sides of its mean. Their distance from
+# the mean is this fraction of the cluster's radius.
 _SPLIT_OFFSET = 1e-3
 
 
@@ -78,14 +80,17 @@ class Starts:
     seed: int
 
     def best(self, points: Any, weight: Array) -> Array:
-        """Return the centres (k, p) of the run with the lowest inertia on dense or CSR points."""
+        """Cluster the points ``n_init`` times, and return the centres with the lowest inertia.
+
+        ``points`` may be dense or CSR. The result has shape (k, p).
+        """
         k, (n_points, n_features) = self.n_clusters, points.shape
         if n_points < k:  # This happens if fewer than k samples have a positive weight.
             return np.resize(dense(points), (k, n_features))
         if isinstance(points, np.ndarray) or callable(self.init):
             return self._best(points, weight)
-        # Skip features that are zero in all points, as most are for hashed text. The centres are
-        # zero in those features too.
+        # Skip features that are zero in all points, because the centres are zero there too. With
+        # hashed text, this applies to most features.
         used, centers = np.union1d(points.indices, [0]), np.zeros((k, n_features))
         centers[:, used] = self._best(points[:, used], weight)
         return centers
@@ -119,7 +124,7 @@ class Starts:
 
 
 def _shift_to_origin(points: Any) -> Any:
-    """Translate the points towards zero, so that scikit-learn's distances stay accurate."""
+    """Shift the points close to the origin, so that scikit-learn computes accurate distances."""
     if isinstance(points, np.ndarray):
         return points - points[0]
     is_full = np.bincount(points.indices, minlength=points.shape[1]) == points.shape[0]
@@ -157,14 +162,14 @@ def _local_search(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
     return centers
 
 
-# -- from a sample --------------------------------------------------------------------------------
+# -- initialisation from a subsample --------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class StoredRows:
     """Dense or CSR rows, stored as plain arrays so that they can be checkpointed."""
 
-    values: Array  # shape (m, p), or the stored values of CSR rows
+    values: Array  # the dense matrix itself, or the `data` array of a CSR matrix
     indices: NDArray[Any]
     indptr: NDArray[Any]
 
@@ -187,19 +192,22 @@ class StoredRows:
 class SeedingState(State):
     """State of `Seeding`."""
 
-    # Empty at first, then the centres (k, p) fitted to the first draw, and finally to all draws.
+    # This is empty until the first sampling pass, and then holds the centres (k, p) fitted to that
+    # subsample. At the end, they are refitted to the samples from all passes.
     centers: Array
-    sample: StoredRows  # samples from all draws so far
-    # Number of samples drawn and total sampling weight in each of the d draws, shape (d,).
+    sample: StoredRows  # all samples drawn so far
+    # Both arrays have one entry per sampling pass: the number of samples drawn, and the sum of the
+    # unnormalised sampling probabilities over the whole dataset.
     n_drawn: Array
     totals: Array
 
 
 class Seeding(Solver[SeedingState]):
-    """Computes initial centres from a sample of the data.
+    """Computes initial centres from a subsample of the data.
 
-    For k-means||, each draw after the first adds two samples per cluster, favouring samples that
-    are far from all centres. The combined sample is then clustered with importance weights.
+    The first pass draws a random subsample. For k-means||, each later pass adds ``2 * n_clusters``
+    samples, favouring those that are far from all centres. All the drawn samples are then clustered
+    together, with importance weights that correct for this bias.
     """
 
     def __init__(self, starts: Starts, summary: DataSummary) -> None:
@@ -247,9 +255,10 @@ class Seeding(Solver[SeedingState]):
         return replace(state, value=result.total, centers=centers, reason=CONVERGED)
 
     def _seeds(self, state: SeedingState, n_draws: int) -> Array:
-        """Return the points that draw number ``n_draws`` measures its distances from.
+        """Return the reference points for sampling pass number ``n_draws``, counting from 0.
 
-        These are the centres fitted to draw 0, followed by the samples of draws 1 to n_draws - 1.
+        That pass favours samples that are far from these points. They are the centres fitted after
+        pass 0, followed by the samples drawn in passes 1 to ``n_draws - 1``.
         """
         start, stop = state.n_drawn[:1].sum(), state.n_drawn[:n_draws].sum()
         rows = state.sample.rows(self._n_features)
@@ -266,28 +275,32 @@ class Seeding(Solver[SeedingState]):
         return np.asarray(1.0 / sampling_weight)
 
 
-# -- from aggregates ------------------------------------------------------------------------------
+# -- initialisation from per-cluster sums, for federated data -------------------------------------
 
 
 @dataclass(frozen=True, kw_only=True)
 class SplittingState(State):
     """State of `Splitting`."""
 
-    centers: Array  # centres (m, p) of the small clusters; at the end, the initial centres (k, p)
+    # While clusters are being split, this holds their centres, shape (m, p). In the final state, it
+    # holds the initial centres for k-means, shape (k, p).
+    centers: Array
     n_rounds: int = 0
 
 
 class Splitting(Solver[SplittingState]):
     """Computes initial centres from per-cluster sums only, without seeing any sample.
 
-    It starts with a single cluster. Every round moves the centres to their cluster means, and every
-    second round also splits the clusters with the highest inertia in two along a random direction.
+    It starts with a single cluster, and every round moves each centre to the mean of its cluster.
+    In every second round, the clusters with the highest inertia are also split in two along a
+    random direction.
     """
 
     def __init__(self, starts: Starts, summary: DataSummary) -> None:
         self._starts, self._spread = starts, np.sqrt(summary.variance)
         self._origin = np.clip(summary.mean, summary.lower, summary.upper)
-        # Blocks withhold the sums of tiny clusters, which limits how many clusters we can use.
+        # For privacy, a block does not report a cluster that has very few of its samples. We limit
+        # the number of clusters so that the average cluster stays well above that size.
         n_visible = summary.n_rows // (4 * MIN_GROUP_ROWS * len(summary.row_chunks))
         k = starts.n_clusters
         self._n_points = max(min(_POINTS_PER_CENTER * k, n_visible), k)

@@ -49,7 +49,8 @@ from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 
-# This hint is for users who pass raw data directly to the final estimator of a pipeline.
+# This is appended to errors about mismatched features. A common cause is passing untransformed data
+# directly to the final estimator of a pipeline.
 _LAST_STEP = "The last step of a pipeline takes model[:-1].transform(X)"
 
 P = ParamSpec("P")
@@ -65,13 +66,16 @@ class Run:
     run_id: str
     checkpoints: CheckpointManager | None
     history: History
-    callbacks: Sequence[Callback]  # includes the history
+    callbacks: Sequence[Callback]  # `history` is one of these callbacks.
     plan: TrainingPlan
     max_iter: int
     tol: float
 
     def summarise(self, query: DataSummaryQuery) -> RoundResult[Any]:
-        """Compute the data summary, and check it against the checkpoint if there is one."""
+        """Compute summary statistics of the data, such as the mean and variance of each feature.
+
+        If there is a checkpoint, they are used to check that it was written for the same data.
+        """
         summary = self.executor.ask(query)
         if summary.total.weight <= 0.0:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
@@ -80,7 +84,7 @@ class Run:
         return summary
 
     def describe(self, solver: str, loss: str = "", why: str = "") -> RunSpec:
-        """Create the `RunSpec` that callbacks receive with the events of this fit."""
+        """Create the `RunSpec`, a description of this fit that is passed to the callbacks."""
         chunks, n_columns = self.source.row_chunks, len(self.source.feature_names)
         size = sum(chunks), n_columns, len(chunks)
         return RunSpec(self.run_id, solver, loss, *size, self.max_iter, self.tol, why)
@@ -159,7 +163,8 @@ class Estimator(Storable):
 
     Examples
     --------
-    This estimator needs nothing but the data summary, so its solver stops immediately.
+    This estimator needs only the feature means, which are computed before the solver starts. Its
+    solver therefore stops immediately.
 
     >>> from dask_dml.core import CONVERGED, Estimator, RunParameters, Solver, State
     >>> from dask_dml.core import train, with_parameters
@@ -193,13 +198,13 @@ class Estimator(Storable):
         Returns
         -------
         Diagnosis
-            A tuple of findings, most important first, that prints as sentences. It is empty if
-            there were no problems.
+            A tuple of findings, with the most important first. Printing it shows them as sentences.
+            It is empty if there were no problems.
 
         Raises
         ------
         IncompatibleError
-            If the model was loaded from a store, since the history is not saved.
+            If the model was saved and loaded again, since its training history is not saved.
 
         Examples
         --------
@@ -262,12 +267,14 @@ class Estimator(Storable):
         may_fetch: bool = True,
         is_fit: bool = True,
     ) -> Iterator[Run]:
-        """Choose where to compute, and keep the data loaded there for the ``with`` block.
+        """Choose where to compute, and keep the data loaded there until the context exits.
 
-        - ``needs_rows``, ``stays_for``: see `Runtime.arrange_columns`. By default, the estimator
-          needs all features of a sample on one worker.
-        - ``may_fetch``: whether small data may be fetched from the cluster, because fitting it in
-          this process is faster.
+        - ``needs_rows``: the name of the algorithm that needs all features of a sample on one
+          worker, or "" if none does. It defaults to the estimator's name.
+        - ``stays_for``: the name of an algorithm, chosen by the user, for which data that is
+          partitioned by columns should stay that way; or "". See `Runtime.arrange_columns`.
+        - ``may_fetch``: whether a small dataset may be copied from the cluster to this process,
+          where it is faster to fit.
         - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
         """
         name, runtime = type(self).__name__, self._runtime()
@@ -322,7 +329,10 @@ class Estimator(Storable):
         self._history, self.environment_ = history, dict(self.history_.attrs["environment"])
 
     def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
-        """Report the progress of a method call. User callbacks are included only for fits."""
+        """Return a context manager that reports the progress of a method call.
+
+        The user's callbacks are notified only if ``is_fit`` is true.
+        """
         return track_call(self, self._runtime().client, self.callbacks if is_fit else ())
 
     def _set_columns(self, rows: Rows, n_columns: int) -> None:
@@ -336,7 +346,10 @@ class Estimator(Storable):
     def _make_checkpoint_manager(
         self, source: Source, run_id: str, history: History
     ) -> CheckpointManager | None:
-        """Open the user's checkpoint location, if any. Multi-output fits are not supported."""
+        """Return a manager for the ``checkpoint`` location, or None if there is no location.
+
+        Raises `IncompatibleError` for a multi-output target, which checkpoints do not support.
+        """
         location, name = self.checkpoint, type(self).__name__
         if location is None:
             return None
@@ -353,14 +366,15 @@ class Estimator(Storable):
         return CheckpointManager(location, fit, run_id, history)
 
     def _expected_rounds(self, source: Source) -> int:
-        """Estimate the number of rounds, which determines whether moving blocks pays off."""
+        """Estimate the number of training rounds, to decide if rebalancing the data is worth it."""
         return USUAL_ROUNDS
 
     # -- arguments --------------------------------------------------------------------------
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "checkpoint" and isinstance(value, str) and without_secrets(value) != value:
-            # scikit-learn prints parameters. Unlike a URL string, a `Checkpoint` hides secrets.
+            # scikit-learn's repr prints all parameters, which would expose credentials in the URL.
+            # We wrap the URL in a `Checkpoint`, whose repr hides them.
             value = Checkpoint(value)
         super().__setattr__(name, value)
 
@@ -381,9 +395,10 @@ class Estimator(Storable):
             self._check_plan(self.runtime.plan)
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
-        """Raise an `IncompatibleError` if the estimator does not support this training plan.
+        """Raise `IncompatibleError` if the estimator does not support ``plan``.
 
-        The message names ``reason`` as the cause, or the estimator if ``reason`` is empty.
+        A `TrainingPlan` holds the runtime's topology, consistency and aggregation settings.
+        The error message blames ``reason``, or the estimator if ``reason`` is empty.
         """
         if not plan.is_default:
             raise IncompatibleError(
@@ -392,7 +407,7 @@ class Estimator(Storable):
             )
 
     def _supports_plan(self, plan: TrainingPlan) -> bool:
-        """Return whether the estimator supports this training plan."""
+        """Return whether the topology, consistency and aggregation in ``plan`` are supported."""
         try:
             self._check_plan(plan)
         except IncompatibleError:
@@ -408,7 +423,10 @@ class Estimator(Storable):
         dtype: Any,
         width: int | tuple[int, ...] = 0,
     ) -> Any:
-        """Check X against the training features and apply a function per block; see `map_rows`."""
+        """Check that X has the features seen during `fit`, and apply ``function`` to each block.
+
+        See `map_rows` for ``dtype`` and ``width``.
+        """
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
             raise IncompatibleError(
@@ -457,9 +475,9 @@ class Estimator(Storable):
         return rows
 
     def _pin_to_parties(self, X: Any) -> Callable[[da.Array], da.Array] | None:
-        """Return a function that pins each block of an array to the party that holds those rows.
+        """Return a function that keeps each chunk of an array with the party that owns its rows.
 
-        Returns None unless the rows of X are split between parties.
+        Returns None unless X is federated data whose rows are split between parties.
         """
         if not getattr(X, "block_parties", ()):
             return None
@@ -495,7 +513,8 @@ class Estimator(Storable):
                     f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
                     f"give {type(self).__name__} the columns of its fit, in order"
                 )
-        # The features may have default names, so also check the column range of each party.
+        # Default feature names would match even if the parties were in a different order, so we
+        # also check that each party holds the same range of columns as during `fit`.
         known = {} if self._ownership is None else self._ownership.columns
         for owner in getattr(dataset, "owners", ()) if known else ():
             start, stop = known.get(owner.name, owner.columns)
@@ -653,9 +672,10 @@ def ask(
     sample_weight: Any = None,
     steps: Sequence[Step] = (),
 ) -> A:
-    """Evaluate a query on the data with a fitted estimator's runtime, and return the total.
+    """Evaluate a query on every block of the data, and return the sum of the results.
 
-    The ``steps`` are run on every block first. See `train` for the accepted inputs.
+    The query runs on the runtime of ``estimator``, which must be fitted. The ``steps`` are run on
+    every block first. See `train` for the accepted inputs.
 
     Examples
     --------

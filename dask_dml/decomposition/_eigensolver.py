@@ -1,13 +1,14 @@
 """The eigensolver behind PCA and truncated SVD, which finds the directions of largest variance.
 
 These directions are the leading eigenvectors of the scatter matrix, ``(X - mean).T @ (X - mean)``.
-For up to `MAX_GRAM_FEATURES` features, that matrix is already part of the data summary. For wider
-data, a block Krylov method multiplies it by a few vectors per pass, without ever forming it.
+For up to `MAX_GRAM_FEATURES` features, that matrix is computed during the first pass over the data.
+With more features it is never formed. Instead, a block Krylov method multiplies it by a few vectors
+in each pass.
 
 The eigenvalues of the scatter matrix are the squared singular values, so small singular values lose
 half of their significant digits. If any of them are needed, one more pass projects the data onto
-all directions, scaled so that each projected column has unit norm. The Gram matrix of those columns
-is accurate, as in the second step of CholeskyQR2.
+the approximate eigenvectors, scaled so that each projected column has unit norm. The Gram matrix of
+those columns then gives accurate values, as in the second step of CholeskyQR2.
 
 References
 ----------
@@ -38,8 +39,8 @@ from dask_dml.linear_model._objective.request import Request
 MAX_GRAM_FEATURES = 2000
 # Eigenvalues below this fraction of the largest one have fewer than eight correct digits.
 _MIN_ACCURATE_EIGENVALUE = 1e-8
-# When we rescale the directions, singular values are floored at this fraction of the largest one,
-# because smaller values are only rounding error.
+# The refinement pass divides each eigenvector by its singular value. The divisor is at least this
+# fraction of the largest singular value, because smaller values are only rounding error.
 _MIN_SINGULAR_VALUE = 1e-7
 _ROUNDING = 1e-13
 _SCORES_BYTES = 2**25  # memory limit for the projections of one batch of samples
@@ -47,7 +48,7 @@ _SCORES_BYTES = 2**25  # memory limit for the projections of one batch of sample
 
 @dataclass(frozen=True, slots=True)
 class ProjectedSums(SumRecord):
-    """Sums over all samples that result from projecting the data onto l vectors."""
+    """The result of projecting the data onto ``l`` vectors, summed over all samples."""
 
     products: Array  # the scatter matrix times the vectors, shape (l, p)
     gram: Array  # Gram matrix of the projected data, shape (l, l)
@@ -93,10 +94,10 @@ class ProjectionPhases(StatisticsPhases):
 
 @dataclass(frozen=True, slots=True)
 class ScoresGram(Phase):
-    """Computes the Gram matrix of the projections, and sends the projections to the column blocks.
+    """Computes the Gram matrix of the projected data, when the data is partitioned by columns.
 
-    Each column block multiplies the weighted projections by its features, as it would multiply the
-    residuals for the gradient of a linear model.
+    It also sends the weighted projections to each block of columns. Those blocks multiply them by
+    their features, just as they multiply residuals when computing the gradient of a linear model.
     """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
@@ -114,10 +115,11 @@ class EigensolverState(State):
     # The orthonormal Krylov basis, and the scatter matrix times each basis vector; shape (m, p).
     basis: Array
     products: Array
-    asked: Array  # vectors to project onto in the next query, shape (l, p)
+    asked: Array  # vectors to project the data onto in the next pass, shape (l, p)
     vectors: Array  # best approximate eigenvectors in the span of the basis, shape (l, p)
     squares: Array  # their eigenvalues, which are the squared singular values, shape (l,)
-    # The stopping reason, once the iteration has ended. One more pass may refine small eigenvalues.
+    # Why the iteration stopped, or "" while it is still running. After it is set, one more pass may
+    # follow to refine the small eigenvalues.
     ending: str = ""
 
 
@@ -132,11 +134,13 @@ class Eigensolver(Solver[EigensolverState]):
     # uncentred SVD it is ``sqrt(n) * mean``, which turns the scatter matrix into ``X.T @ X``.
     offset: Array
     n_wanted: int
-    n_vectors: int  # vectors per query; if it equals p, the first query yields the whole matrix
+    # Number of vectors to project onto in each pass. If it equals the number of features, the first
+    # pass yields the whole scatter matrix.
+    n_vectors: int
     max_iter: int
     tol: float
     seed: int
-    columns: NDArray[np.intp] | None  # see `Projection`
+    columns: NDArray[np.intp] | None  # indices of the features to use; None for all
 
     def start(self) -> EigensolverState:
         n_columns = len(self.mean)
@@ -203,7 +207,9 @@ def _extend_basis(vectors: Array, basis: Array) -> Array:
     """
     if len(basis) == basis.shape[1]:
         return np.empty((0, len(basis)))
-    for _ in range(2):  # One Gram-Schmidt pass is inaccurate for vectors close to the basis's span.
+    # We orthogonalise twice, because a single Gram-Schmidt pass is inaccurate for vectors that lie
+    # almost in the span of the basis.
+    for _ in range(2):
         vectors = vectors - (vectors @ basis.T) @ basis
     directions, sizes, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
     n_new = int(np.count_nonzero(np.abs(np.diag(sizes)) > _ROUNDING))

@@ -62,8 +62,9 @@ _NO_VARIANCE = 1e-12  # Singular values below this fraction of the largest are r
 class Decomposed(NamedTuple):
     """The principal directions of a dataset, with its column statistics."""
 
-    columns: Moments  # mean and scatter of each column; their `weight` is the number of rows
-    vectors: Array  # shape (l, p)
+    # The mean and the sum of squared deviations of each column. `columns.weight` is the row count.
+    columns: Moments
+    vectors: Array  # the directions, one per row, shape (l, p)
     squares: Array  # squared singular value of each direction, shape (l,)
 
 
@@ -73,8 +74,9 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     Parameters
     ----------
     tol : float
-        Tolerance of the iterative solver, which is used above 2,000 features. It stops early once
-        every component's eigenvector residual is within this fraction of the largest eigenvalue.
+        Tolerance of the iterative solver, which is used if there are more than 2,000 features. The
+        solver stops early once the residual norm of every eigenvector is at most ``tol`` times the
+        largest eigenvalue.
     n_oversamples : int
         Number of extra vectors, beyond ``n_components``, that the iterative solver uses.
     random_state : int, RandomState or None
@@ -83,8 +85,9 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     Attributes
     ----------
     components_ : ndarray of shape (n_components, p)
-        Principal axes, sorted by decreasing singular value. The entry of largest magnitude in each
-        is positive. For float32 input, `PCA` and `TruncatedSVD` have float32 attributes.
+        Principal axes, sorted by decreasing singular value. Each axis has its sign chosen so that
+        its entry of largest magnitude is positive. For float32 input, `PCA` and `TruncatedSVD` have
+        float32 attributes.
     explained_variance_, explained_variance_ratio_ : ndarray of shape (n_components,)
         Variance of the data along each component, and its fraction of the total variance.
     singular_values_ : ndarray of shape (n_components,)
@@ -170,7 +173,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             )
         if isinstance(features, da.Array):
             features = features.rechunk({1: -1})
-        # Each output feature is a linear model of the components, with its mean as the intercept.
+        # The inverse is computed as a linear model with one output per original feature. The last
+        # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
         dtype, zeros = self._result_dtype(rows), np.zeros(len(names))
         restore = partial(_project, vectors=vectors, mean=zeros, names=names, dtype=dtype)
@@ -216,7 +220,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         self._check_arguments()
         name, is_federated = type(self).__name__, isinstance(rows.dataset, OwnedDataset)
         width = sum(getattr(rows.X, "shape", ())[1:])
-        # Computing the full scatter matrix needs whole rows. The iterative solver does not.
+        # Computing the full scatter matrix needs all features of a sample on one worker. The
+        # iterative solver, used for wide data, also works on data that is partitioned by columns.
         needs_rows = "" if width > MAX_GRAM_FEATURES and not is_federated else None
         with self._open_run(rows, needs_rows) as opened:
             n_columns = len(names := opened.source.feature_names)
@@ -234,8 +239,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
                 mean, scatters = summary.moments.mean[:-1], scale * scatter.diagonal()
                 n_vectors, known = n_columns, ProjectedSums(scatter, scatter)
-                # A float `n_components` keeps only the leading components, which are accurate
-                # already. Setting `n_wanted` to 0 skips the pass that refines small eigenvalues.
+                # A float `n_components` keeps only the leading components, which are already
+                # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
                 if isinstance(self.n_components, float):
                     n_wanted = 0
                 executor = PrecomputedSums(opened.executor, Projection, known, summarised)
@@ -278,8 +283,9 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
 def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.intp] | None:
     """Return the indices of the nonzero columns of sparse data, or None to use all columns.
 
-    Hashed text leaves most columns zero, and the components are zero in those columns too. If
-    fewer than ``min_columns`` are nonzero, the first ``min_columns`` columns are included as well.
+    With hashed text, most columns are entirely zero. They can be skipped, because the components
+    are zero there too. If fewer than ``min_columns`` columns are nonzero, the first ``min_columns``
+    columns are included as well.
     """
     is_used = (summary.lower != 0.0) | (summary.upper != 0.0)
     is_used[:min_columns] |= np.count_nonzero(is_used) < min_columns
@@ -293,7 +299,8 @@ def _flip_signs(vectors: Array) -> Array:
 
 def _project(X: Any, vectors: Array, mean: Array, names: tuple[str, ...], dtype: Any) -> Array:
     projected = np.empty((X.shape[0], len(vectors)), dtype)
-    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports these below.
+    # `check_finite` reports any NaN or overflow below, so NumPy need not warn about them.
+    with np.errstate(invalid="ignore", over="ignore"):
         for row_slice, scores in score_blocks(X, vectors, mean):
             projected[row_slice] = scores
     check_finite(projected, X, names)
@@ -382,12 +389,16 @@ class PCA(_Decomposition):
         self.explained_variance_ratio_ = squares / (total or 1.0)
         self.mean_, self.n_components_, self.n_samples_ = columns.mean, n_components, n_rows
         n_left = min(n_rows, len(self.mean_)) - n_components
-        # If some discarded eigenvalues were not computed, we derive their sum from the total.
+        # If some discarded eigenvalues were never computed, we get the sum of the discarded ones by
+        # subtracting the kept ones from the total.
         left = others.sum() if len(others) >= n_left else max(total - squares.sum(), 0.0)
         self.noise_variance_ = float(left) / n_free / n_left if n_left > 0 else 0.0
 
     def score_samples(self, X: Any) -> Any:
-        """Return each sample's log-likelihood under probabilistic PCA, (n,); lazy if X is lazy."""
+        """Return the log-likelihood of each sample under the probabilistic PCA model.
+
+        The result has shape (n,), and is lazy if X is lazy.
+        """
         check_is_fitted(self)
         # These variances describe the same Gaussian model as `get_covariance` does.
         noise, explained = self.noise_variance_, self.explained_variance_.astype(np.float64)
@@ -447,7 +458,10 @@ class PCA(_Decomposition):
 def _score_rows(
     project: partial[Array], precisions: Array, constant: float, dtype: Any, X: Any
 ) -> Array:
-    """Compute log-likelihoods. ``precisions`` has one entry per component, then one for noise."""
+    """Compute the log-likelihood of each sample under probabilistic PCA.
+
+    ``precisions`` holds the inverse variance of each component, followed by that of the noise.
+    """
     squares, mean = project(X) ** 2, project.keywords["mean"]
     left = np.maximum(_squared_distances(X, mean) - squares.sum(axis=1), 0.0)
     return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant), dtype)
@@ -470,9 +484,9 @@ class IncrementalPCA(PCA):
 
     `fit` uses all the data at once and gives the same components as `PCA`, whereas scikit-learn's
     class works batch by batch and only approximates them. `partial_fit` updates the model with new
-    samples, and keeps only the mean and the components of the earlier ones. Its result is therefore
-    exact if all components are kept, or if the new samples vary in the same directions as the
-    earlier ones.
+    samples. It remembers earlier samples only through their mean and principal components. Its
+    result is therefore exact if all components are kept, or if the new samples vary in the same
+    directions as the earlier ones.
 
     Attributes
     ----------

@@ -1,8 +1,8 @@
 """Histogram-based gradient boosting and random forests.
 
-`_booster` runs the training, `_grower` grows one tree, and `_block_state` builds its histograms. A
-leaf's value is computed by `compute_leaf_value` in `_kernels/splits.py`. Gradients, baselines and
-link functions come from the losses in `dask_dml._loss`.
+`_booster` runs the training loop, `_grower` grows one tree, and `_block_state` builds histograms on
+each block of data. A leaf's value is computed by `compute_leaf_value` in `_kernels/splits.py`.
+Gradients, baselines and link functions come from the losses in `dask_dml._loss`.
 """
 
 from dask_dml._utils.lazy_import import attach

@@ -106,7 +106,8 @@ class TreeEstimator(RunParameters, Estimator):
 
     _fitted = tuple[str, ...]()
     _fitted_numbers = tuple[str, ...](("n_iter", "n_passes"))
-    _max_iter_name: ClassVar[str] = "max_iter"  # parameter that sets the number of iterations
+    # The name of the constructor parameter that sets the number of iterations.
+    _max_iter_name: ClassVar[str] = "max_iter"
 
     def _get_loss(self) -> Loss:
         """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
@@ -114,7 +115,7 @@ class TreeEstimator(RunParameters, Estimator):
 
     @property
     def _link(self) -> Link:
-        """The link function, which determines the unit of raw predictions and SHAP values."""
+        """The link function. Raw predictions and SHAP values are on its scale, such as log-odds."""
         return self._get_loss().link
 
     @property
@@ -164,8 +165,9 @@ class TreeEstimator(RunParameters, Estimator):
         """Export the model to an ONNX file, for prediction from other languages and runtimes.
 
         The ONNX model has one input, ``X``: float64 of shape (n, p), with NaN for missing values.
-        Pass a DataFrame category as its zero-based index in the category lists, which are stored in
-        the file's metadata under ``categories``. Regressors output ``predictions`` of shape (n,).
+        For a categorical DataFrame column, pass each value's zero-based index in that column's list
+        of categories. These lists are stored in the file's metadata under ``categories``.
+        Regressors output ``predictions`` of shape (n,).
         Classifiers output ``labels`` of shape (n,) and ``probabilities`` of shape (n, K).
         Predictions and probabilities are float32, as ONNX requires.
 
@@ -212,8 +214,8 @@ class TreeEstimator(RunParameters, Estimator):
     ) -> tuple[EnsembleState, DataSummary]:
         """Grow the trees, and set the fitted attributes that all ensembles share.
 
-        ``make_solver`` is called with the data summary, the ensemble to add trees to, a seed, and
-        the thread pool for the split search.
+        ``make_solver`` is called with four arguments: summary statistics of the data, the ensemble
+        to add trees to, a seed, and the thread pool that searches for splits.
         """
         self._check_arguments()
         with self._track_call() as call:
@@ -254,7 +256,8 @@ class TreeEstimator(RunParameters, Estimator):
             with closing(HelperThreads()) as helpers:
                 solver = make_solver(summary.total, initial, seed, helpers)
                 spec = opened.describe("trees", type(solver.objective.loss).__name__)
-                # `tol` only controls early stopping, so we report 0: the plan is to grow all trees.
+                # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
+                # converge. The estimator's own `tol` only controls early stopping.
                 spec = replace(spec, n_columns=n_columns, tol=0.0)
                 state: EnsembleState
                 state, self.n_passes_ = opened.train(solver, spec, summary)
@@ -301,7 +304,7 @@ class TreeEstimator(RunParameters, Estimator):
         return tags
 
     def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
-        """Return the target encoder, and either the mean target or the class frequencies."""
+        """Return the encoder for y, and the mean of y (for a classifier, the class frequencies)."""
         raise NotImplementedError
 
     def _check_target(self, summary: DataSummary) -> None:
@@ -312,14 +315,15 @@ class TreeEstimator(RunParameters, Estimator):
             return X  # The input has already been opened.
         check_is_fitted(self)
         X = open_rows(X).X
-        # Feature names match those seen in `fit` only after one-hot columns are merged into codes.
+        # One-hot columns must be collapsed into one column of category codes per feature before the
+        # feature names can be compared with those seen during `fit`.
         if self._categories.is_one_hot_encoded(X):
             return super()._open_rows(self._categories.encode(X), y, sample_weight)
         rows = super()._open_rows(X, y, sample_weight)
         return replace(rows, X=self._categories.encode(rows.X))
 
     def _get_monotonic_cst(self, binner: Binner, n_outputs: int) -> NDArray[np.int64]:
-        """Validate `monotonic_cst`, and return it in the binner's feature order."""
+        """Validate `monotonic_cst`, and reorder it to match the features of the binned data."""
         if self.monotonic_cst is None:
             return np.zeros(len(binner.columns), np.int64)
         given = check_monotonic_cst(self, self.monotonic_cst)
@@ -360,7 +364,7 @@ class TreeEstimator(RunParameters, Estimator):
         return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
 
     def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
-        """Return a function from raw predictions (n, K) to predictions, and their output dtype."""
+        """Return the function that turns raw predictions into predictions, and its output dtype."""
         return self._get_loss().inverse_link, np.float64
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -410,7 +414,10 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
         return self._map_raw_predictions(X, *self._probabilities())
 
     def _probabilities(self) -> tuple[Callable[[Array], Any], Any, int]:
-        """Return a function from raw predictions to probabilities, its output dtype, and K."""
+        """Return the function that turns raw predictions into class probabilities.
+
+        The result is a tuple of that function, its output dtype and the number of classes.
+        """
         n_classes = len(self.classes_)
         return partial(_predict_probabilities, self._get_loss(), n_classes), np.float64, n_classes
 
@@ -428,7 +435,8 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
                 f"{self.classes_.tolist()}, but y has {classes.tolist()}: set warm_start=False"
             )
         self.classes_ = classes
-        n_missing = max(2 - len(classes), 0)  # A single class is padded to a binary problem.
+        # If y has only one class, we add a second one with frequency 0 to get a binary problem.
+        n_missing = max(2 - len(classes), 0)
         return encoder, np.pad(weighted.class_weight / weighted.weight, (0, n_missing))
 
 
@@ -448,7 +456,10 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
 
 
 def round_mantissa(values: Array) -> Array:
-    """Round to 32 significant bits, dropping the bits that depend on block sizes and the CPU."""
+    """Round to 32 significant bits, to make the values reproducible.
+
+    The lower bits hold rounding errors that vary with the block sizes and the CPU.
+    """
     fractions, exponents = np.frexp(values)
     return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
 
@@ -473,7 +484,7 @@ def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: Any) -> Array:
 
 @dataclass(frozen=True, eq=False)
 class BlockedRows(Rows):
-    """Input rows that are already available as a block source."""
+    """Wraps a `Source` of data blocks so that it can be passed where `Rows` are expected."""
 
     blocks: Any = None
 

@@ -29,8 +29,8 @@ _PIECE_ROWS, _PIECE_VALUES = 2048, 2**17
 # In-memory data is split into large blocks, because every block adds overhead to every tree node.
 # We still make at least `_MIN_BLOCKS`, so that several threads or workers can share the work.
 _BLOCK_ROWS, _MIN_BLOCKS = 500_000, 4
-# Bytes that a block needs per sample, not counting the binned features. This covers the raw target,
-# the encoded target, and the training state for one output.
+# Memory that training needs per sample, in bytes, not counting the binned features. This covers the
+# original target, the encoded target, and one output's raw prediction, gradients and sample index.
 ROW_BYTES = 33
 
 
@@ -53,7 +53,10 @@ class SampledRows:
 
 @dataclass(frozen=True, slots=True)
 class SampleRows(Query[SampledRows]):
-    """Draws the subsample for binning, which depends only on the seed and the row indices."""
+    """Draws the subsample from which bin thresholds are computed.
+
+    Whether a row is drawn depends only on the seed and on its index in the whole dataset.
+    """
 
     row_chunks: tuple[int, ...]
     categories: tuple[int, ...]  # indices of the categorical features
@@ -77,7 +80,10 @@ class SampleRows(Query[SampledRows]):
 
 
 def _as_sample(X: Any) -> Array:
-    """Convert rows to a dense array, keeping float32, which halves the time to send and sort."""
+    """Convert rows to a dense float array.
+
+    Dense float32 input is not converted to float64, because it takes half as long to send and sort.
+    """
     return X if isinstance(X, np.ndarray) and X.dtype == np.float32 else as_floats(X)
 
 
@@ -94,7 +100,7 @@ class Binner:
     """Maps the values of each feature to bins. Bin 0 is reserved for missing values.
 
     The features are reordered so that those with at most 256 bins come first, and all arrays here
-    follow that order. The field names are also the keys in saved models.
+    follow that order. Do not rename the fields: their names are used as keys in saved models.
     """
 
     columns: NDArray[np.int64]  # column of X that each feature comes from, shape (p,)
@@ -103,7 +109,7 @@ class Binner:
     # Bin thresholds of all features, concatenated. For a categorical feature, these are its
     # categories. See `map_to_bins` for the layout.
     edges: Array
-    # Index of each feature's first threshold in `edges`, then the total length; shape (p + 1,).
+    # Feature j has the thresholds `edges[starts[j] : starts[j + 1]]`. The shape is (p + 1,).
     starts: NDArray[np.int64]
 
     @classmethod
@@ -128,7 +134,8 @@ class Binner:
                     "remove the column from categorical_features"
                 )
         is_category = np.isin(np.arange(len(bin_thresholds)), list(categories))
-        # A numeric feature has one more bin than thresholds. Every feature has a missing-value bin.
+        # A numeric feature has one more bin than it has thresholds, and a categorical feature has
+        # one bin per category. Both have an additional bin for missing values.
         sizes = np.array([len(thresholds) + 2 for thresholds in bin_thresholds]) - is_category
         order = np.argsort(sizes > _NARROW_BINS, kind="stable")
         padded = [_pad_thresholds(bin_thresholds[column]) for column in order]
@@ -221,11 +228,13 @@ def _compute_bin_thresholds(values: Array, max_bins: int) -> Array:
     last = np.arange(len(distinct) - 1)
     if len(distinct) > max_bins:
         top_counts = np.sort(counts)[::-1][:max_bins]
-        # If the k most frequent values get one bin each, the other bins average sizes[k] samples.
+        # `sizes[k]` is the mean number of samples in the remaining bins, if each of the k most
+        # frequent values gets a bin to itself.
         sizes = (counts.sum() - np.cumsum(top_counts) + top_counts) / np.arange(max_bins, 0, -1)
         weights = np.minimum(counts / sizes[np.argmax(top_counts <= sizes)], 1.0)
         last = np.flatnonzero(np.diff(np.floor(np.cumsum(weights) - 0.5 * weights)))
-    # Thresholds are midpoints. `nan_to_num` makes a midpoint next to an infinite value finite.
+    # Each threshold is the midpoint of two adjacent values. If one of them is infinite, so is the
+    # midpoint, and `nan_to_num` replaces it with a finite number.
     with np.errstate(invalid="ignore"):
         return np.unique(np.nan_to_num(0.5 * distinct[last] + 0.5 * distinct[last + 1]))
 

@@ -1,4 +1,4 @@
-"""The training state that each block keeps, and the queries that grow trees from it.
+"""The training state kept with each block of data, and the queries that grow trees from it.
 
 For each of its samples, a block keeps the raw prediction and the current node in every tree being
 grown. If a block is lost, both are recomputed from the finished trees and the splits made so far.
@@ -52,7 +52,8 @@ BLOCK_STATE = "rows"
 _KEPT = frozenset({"X", "kept"})
 # Losses are computed in batches of this many samples, so that they stay in the CPU cache.
 _PIECE_ROWS = 32_768
-# The array of node spans grows by at least this many nodes at a time.
+# The array that records each node's range of samples is enlarged by at least this many nodes at a
+# time.
 _SPANS_GROWTH = 256
 
 
@@ -60,9 +61,9 @@ _SPANS_GROWTH = 256
 class InitBlockState(Step):
     """Attaches a training state of type ``kind`` to each block.
 
-    A random ``validation_fraction`` of the samples is excluded from training. The split depends
-    only on ``seed`` and the global row indices, which are derived from the block sizes in
-    ``row_chunks``.
+    A random ``validation_fraction`` of the samples is set aside as the validation set. The choice
+    depends only on ``seed`` and on each row's index in the whole dataset. That index is computed
+    from ``row_chunks``, the number of rows in each block.
     """
 
     kind: type[TreeBlockState]
@@ -83,7 +84,7 @@ class InitBlockState(Step):
 class LossSums:
     """The loss of the current ensemble, and statistics of its gradients; see `store_gradients`."""
 
-    # Summed loss and summed weight of the training set and of the validation set, shape (2,).
+    # Both arrays have two entries: the sum over the training set, then over the validation set.
     loss: Array
     weight: Array
     gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
@@ -108,7 +109,10 @@ class LossSums:
 
     @cached_property
     def scales(self) -> tuple[GradientScale, ...]:
-        """Gradient quantisation scale of each tree. Raises DataError on float32 overflow."""
+        """For each tree, the factors that scale its gradients and hessians to integers.
+
+        Raises DataError if the gradients or hessians overflowed float32.
+        """
         if not np.isfinite(self.gradient_stats).all():
             raise DataError(
                 "y or sample_weight has values that are too large to compute with: rescale them"
@@ -123,16 +127,23 @@ class Objective(NamedTuple):
     loss: Loss
     baseline: Array  # raw prediction before the first tree, shape (K,)
     n_narrow: int  # number of features with one-byte bins; see `_kernels`
-    draw_fractions: float | Array  # fractions of the samples drawn for each tree; see `count_draws`
+    # The fraction of the samples that each tree is trained on. For bootstrapping, it is an array of
+    # the fractions that are drawn at least once, at least twice, and so on.
+    draw_fractions: float | Array
     seed: int
-    # Number of trees per output that are grown at the same time. Tree t belongs to output t % K.
+    # Number of trees per output that are grown at the same time. With K outputs, tree t belongs to
+    # output t % K.
     n_parallel_trees: int = 1
-    # Whether blocks keep a column-major copy of the bins, which makes partitioning twice as fast.
+    # Whether each block keeps a column-major copy of its binned data. With that copy, sending a
+    # node's samples to its children is twice as fast.
     has_column_major_copy: bool = False
 
 
 class StaleBlockError(RuntimeError):
-    """Raised by a block that missed an earlier query, so it needs the full query, not its delta."""
+    """Raised when a block gets an incremental update (`Query.delta`) but missed an earlier one.
+
+    The executor then sends that block the full query.
+    """
 
 
 @dataclass(frozen=True)
@@ -141,7 +152,9 @@ class StartTrees(Query[LossSums]):
 
     objective: Objective
     n_finished: int  # number of finished trees
-    trees: Trees | None  # all finished trees; None in a delta, where blocks need only `last`
+    # All finished trees. This is None in the incremental form of the query (`delta`), because a
+    # block that is up to date needs only `last`.
+    trees: Trees | None
     last: tuple[GrownTree, ...]  # the most recent batch of trees that were grown together
 
     reads = _KEPT
@@ -159,9 +172,9 @@ class StartTrees(Query[LossSums]):
 
 @dataclass(frozen=True, slots=True)
 class Histograms:
-    """Per-bin sums of gradients, hessians and sample counts for some nodes. None stands for 0."""
+    """Per-bin sums of gradients, hessians and sample counts for some tree nodes."""
 
-    sums: NDArray[np.int32] | None  # shape (nodes, 3, bins)
+    sums: NDArray[np.int32] | None  # shape (nodes, 3, bins); None means that all sums are zero
 
     def __add__(self, other: Self) -> Self:
         if self.sums is None or other.sums is None:
@@ -178,10 +191,10 @@ class BuildHistograms(Query[Histograms]):
     """Partitions the samples by the latest splits, and builds the histograms of the given nodes."""
 
     start: StartTrees
-    splits: tuple[Splits, ...]  # all splits so far of each tree being grown
+    splits: tuple[Splits, ...]  # for each tree being grown, all the splits made so far
     nodes_to_build: tuple[tuple[int, ...], ...]  # for each tree, the nodes that need a histogram
     scales: tuple[GradientScale, ...]  # gradient quantisation scale of each tree
-    offsets: NDArray[np.int64]  # see `Binner.offsets`
+    offsets: NDArray[np.int64]  # index of each feature's first bin, then the total number of bins
     n_known: tuple[int, ...]  # for each tree, the number of splits sent with earlier queries
 
     reads = _KEPT
@@ -199,7 +212,10 @@ class BuildHistograms(Query[Histograms]):
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[Histograms]:
-        """Accumulate all blocks into one histogram, since integer sums do not depend on order."""
+        """Accumulate all of a worker's blocks directly into one set of histograms.
+
+        The result is still deterministic, because integer sums do not depend on their order.
+        """
         watch, total = Stopwatch(), TreeSum[Histograms](n_blocks)
         blocks = sorted(blocks, key=lambda block: block.number)
         histograms, nothing = self._build(blocks), Histograms(None)
@@ -210,8 +226,8 @@ class BuildHistograms(Query[Histograms]):
     def _build(self, blocks: Sequence[Block]) -> Histograms:
         n_nodes, objective = [len(nodes) for nodes in self.nodes_to_build], self.start.objective
         states: list[TreeBlockState] = [block.kept[BLOCK_STATE] for block in blocks]
-        # The blocks share one buffer pool. Otherwise, every block that has ever been `blocks[0]`
-        # would hold on to megabytes of buffers.
+        # The output is allocated from the first block's buffer pool, which all blocks then share.
+        # Otherwise, every block that had ever come first would keep megabytes of its own buffers.
         for state in states:
             state.buffer_pool = states[0].buffer_pool
         sums = states[0].buffer_pool.empty((sum(n_nodes), 3, int(self.offsets[-1])), np.int32)
@@ -243,9 +259,14 @@ class BuildHistograms(Query[Histograms]):
 
 @dataclass(frozen=True)
 class BuildResidualHistograms(BuildHistograms):
-    """Builds histograms of one digit of the residuals in each leaf; see `_leaf_quantiles`."""
+    """Builds a histogram of the residuals in each leaf, in order to find their quantile.
 
-    upper: NDArray[np.int64]  # upper digit of each leaf's quantile; empty in the first pass
+    Residuals are mapped to 20-bit integers. The first pass bins them by their upper 10 bits, and
+    the second by their lower 10 bits; see `_leaf_quantiles`.
+    """
+
+    # The upper 10 bits of each leaf's quantile, as found by the first pass. Empty during that pass.
+    upper: NDArray[np.int64]
 
     _n_narrow = 0
 
@@ -256,7 +277,10 @@ class BuildResidualHistograms(BuildHistograms):
 def partition_blocks(
     states: Sequence[TreeBlockState], t: int, splits: Splits, n_narrow: int
 ) -> None:
-    """Partition each block's samples by the splits of tree ``t`` that it has not applied yet."""
+    """Apply the new splits of tree ``t`` to each block, moving its samples into the child nodes.
+
+    A block skips the splits that it has already applied.
+    """
     n_done = [state.n_splits[t] for state in states]
     if min(n_done) < splits.first:
         raise StaleBlockError
@@ -281,11 +305,12 @@ def partition_blocks(
 class TreeBlockState:
     """A block's training state for boosting, where each tree corrects the previous ones.
 
-    Queries may arrive in any order and concurrently, because a worker that was declared dead may
-    still be running an old one.
+    Methods may be called concurrently and out of order, because a worker that was declared dead may
+    still be running an old query.
     """
 
-    # A new tree's leaf values are added for both the in-bag and the out-of-bag samples.
+    # In boosting, a new tree updates the raw predictions of all samples: those that it was trained
+    # on (in-bag) and the others (out-of-bag).
     _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
     # These attributes are kept when the block is spilled or moved to another worker, because
     # recomputing them requires all trees.
@@ -306,15 +331,18 @@ class TreeBlockState:
         self._raw_predictions = np.empty((0, 0))  # shape (K, n)
         self._baseline = np.empty(0)  # the baseline that the raw predictions started from
         # Both arrays have one row per tree being grown. `_gradient_buffer` holds the gradients and
-        # hessians (see `quantize_gradients`). `_sample_indices` lists the samples, grouped by node.
+        # hessians (see `quantize_gradients`). `_sample_indices` holds the indices of the samples,
+        # ordered so that each node's samples are adjacent.
         self._gradient_buffer, self._sample_indices = (
             np.empty((0, 0), np.int32),
             np.empty((0, 0), np.int32),
         )
-        # For each tree, the ranges of sample indices that hold each node's in-bag and out-of-bag
-        # samples. The shape is (nodes, 2, 2), and the first 2 * n_splits + 1 nodes are in use.
+        # `_spans[t][node, group]` is the (start, stop) of a node's samples in `_sample_indices[t]`,
+        # where `group` is IN_BAG or OUT_OF_BAG. Only the first 2 * n_splits + 1 nodes are in use.
         self._spans: list[NDArray[np.int64]] = []
-        self.n_splits: list[int] = []  # splits applied per tree; empty until trees are started
+        # For each tree being grown, the number of splits that this block has applied. The list is
+        # empty until a batch of trees is started.
+        self.n_splits: list[int] = []
         self.addresses: list[BlockAddresses] = []
         self._is_quantized = False
 
@@ -369,8 +397,8 @@ class TreeBlockState:
     def _update_raw_predictions(self, bins: NDArray[np.uint8], query: StartTrees) -> None:
         """Bring the raw predictions up to date with the finished trees.
 
-        If this block took part in growing the missing trees, it already knows each sample's leaf.
-        Otherwise, it has to run prediction with those trees.
+        If this block took part in growing the trees that must be added, it already knows each
+        sample's leaf. Otherwise, it has to pass its samples through those trees.
         """
         objective, n_scored = query.objective, self._count_applied_trees(query.objective)
         has_earlier_splits = bool(self.n_splits and query.last) and all(
@@ -395,7 +423,7 @@ class TreeBlockState:
         self._n_finished, self.n_splits = query.n_finished, []
 
     def _count_applied_trees(self, objective: Objective) -> int:
-        """Return the number of trees in the raw predictions, or -1 if the baseline has changed."""
+        """Return how many trees the raw predictions include, or -1 if they must be recomputed."""
         return self._n_finished if np.array_equal(self._baseline, objective.baseline) else -1
 
     def _reset_raw_predictions(self) -> None:
@@ -403,12 +431,16 @@ class TreeBlockState:
 
     def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
         """Add the predictions of the trees from index ``first`` onwards."""
-        # `take` returns a new object, which would not share the cached `Trees._moves` of `trees`.
+        # If all trees are needed, we use `trees` itself, because it caches its prediction tables
+        # (`Trees._moves`). `take` returns a new object, which would have to rebuild them.
         missing = trees.take(first, len(trees)) if first else trees
         missing.add_predictions(bins, objective.n_narrow, self._raw_predictions)
 
     def _draw(self, objective: Objective, n_finished: int) -> NDArray[np.uint8]:
-        """Return how often each sample is drawn for the next trees, shape (parallel trees, n)."""
+        """Return how many times each sample is drawn to train each of the next trees.
+
+        The result has shape (n_parallel_trees, n).
+        """
         n_rows, weight = len(self._is_validation), self._encoded.weight
         seed = objective.seed + 1 + n_finished // len(objective.baseline)
         draws = np.zeros((objective.n_parallel_trees, n_rows), np.uint8)
@@ -439,7 +471,10 @@ class TreeBlockState:
     def _store_gradients(
         self, terms: LossTerms, weight: Array, draws: NDArray[np.uint8], start: int, sums: LossSums
     ) -> None:
-        """Store the derivatives of the samples from ``start`` on, and add them to ``sums``."""
+        """Store the gradients and hessians of a batch of samples that begins at index ``start``.
+
+        Their maxima and totals are accumulated in ``sums``.
+        """
         derivatives = Derivatives._make(
             np.empty((0, 0)) if part is None else np.ascontiguousarray(part.T)
             for part in (terms.gradient, terms.hessian, terms.coupling)
@@ -463,7 +498,7 @@ class TreeBlockState:
         self._is_quantized = True
 
     def reserve_nodes(self, t: int, n_splits: int) -> None:
-        """Enlarge the node spans of tree ``t``, if needed, to hold ``n_splits`` splits in total."""
+        """Make room for the sample ranges of all nodes of tree ``t``, given ``n_splits`` splits."""
         n_missing = 2 * n_splits + 1 - len(self._spans[t])
         if n_missing > 0:
             more = np.empty((max(n_missing, _SPANS_GROWTH), 2, 2), np.int64)
@@ -473,7 +508,7 @@ class TreeBlockState:
     def bin_residuals(
         self, t: int, leaves: Sequence[int], upper: NDArray[np.int64]
     ) -> NDArray[np.uint8]:
-        """Bin one digit of the residuals of tree ``t``, for `BuildResidualHistograms`."""
+        """Return a histogram bin for each sample's residual; see `BuildResidualHistograms`."""
         ranks = rank_residuals(
             self._encoded.target - self._raw_predictions[t % len(self._raw_predictions)]
         )
@@ -485,7 +520,7 @@ class TreeBlockState:
         return bin_digits(ranks, wanted)
 
     def _locate(self, t: int, spans: NDArray[np.int64]) -> BlockAddresses:
-        """Return the addresses of the arrays with which this block grows tree ``t``."""
+        """Return the memory addresses of the arrays that the kernels need to grow tree ``t``."""
         row_stride, column_stride = self._partition_bins.strides
         return BlockAddresses(
             n_samples=len(self.bins),

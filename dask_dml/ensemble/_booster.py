@@ -1,4 +1,7 @@
-"""The solver behind all tree ensembles. It grows trees in batches, many nodes per query."""
+"""The training loop of all tree ensembles.
+
+Trees are grown in batches, and each request to the workers builds the histograms of many nodes.
+"""
 
 from __future__ import annotations
 
@@ -41,16 +44,22 @@ class EnsembleState(State):
     # Mean training loss and mean validation loss after each iteration.
     curve: Array  # shape (n_iter + 1, 2)
     baseline: Array  # raw prediction before the first tree, shape (K,)
-    has_baseline: bool  # False while the baseline of a quantile loss is still being computed
+    # With a quantile loss, finding the baseline takes several passes. This is False until they end.
+    has_baseline: bool
     # The fields below are only used while one batch of trees is being grown.
-    loss_sums: LossSums | None = None  # losses and gradient statistics before this batch
-    growers: list[TreeGrower] | None = None  # one per tree of the batch
-    search: QuantileSearch | None = None  # for a quantile loss: finds leaf values or the baseline
+    loss_sums: LossSums | None = None  # losses and gradient statistics at the start of the batch
+    growers: list[TreeGrower] | None = None  # one grower for each tree in the batch
+    # With a quantile loss, the ongoing search for the residual quantiles that will become the leaf
+    # values or the baseline.
+    search: QuantileSearch | None = None
 
 
 @dataclass(eq=False)
 class EnsembleSolver(Solver[EnsembleState]):
-    """Grows a batch of trees per round: one per output for boosting, and several for forests."""
+    """Grows the trees of an ensemble, one batch at a time.
+
+    For boosting, a batch has one tree per output. For a forest, it may have several per output.
+    """
 
     objective: Objective
     parameters: TreeParameters
@@ -58,12 +67,14 @@ class EnsembleSolver(Solver[EnsembleState]):
     init_step: InitBlockState
     helpers: HelperThreads  # threads that search for splits
     max_iter: int
-    # Trees and loss curve of the previous fit, for a warm start. `objective` has their baseline.
+    # For a warm start, the trees and the loss curve of the previous fit. The baseline of that fit
+    # is in `objective.baseline`.
     initial_trees: Trees
     initial_curve: Array
     patience: int = 0  # iterations without improvement before stopping early; 0 disables this
     tol: float = 0.0
-    # Blocks of `X_val`, held in this process. `encoder` and `InitBlockState` have been applied.
+    # The binned validation set `X_val`, held in this process. Its targets are already encoded, and
+    # each block already has its `TreeBlockState`.
     validation_blocks: Sequence[Block] = ()
 
     def __post_init__(self) -> None:
@@ -71,7 +82,8 @@ class EnsembleSolver(Solver[EnsembleState]):
         n_bins = int(self.parameters.offsets[-1])
         self._pools = [HistogramPool(n_bins, self.helpers) for _ in range(n_trees)]
         self._quantile = self.objective.loss.quantile
-        # The most recent batch of trees, in the form that blocks use to update their predictions.
+        # The most recently finished trees. They are sent to the blocks of data, which add the leaf
+        # values to their raw predictions.
         self._last: tuple[GrownTree, ...] = ()
 
     def start(self) -> EnsembleState:
@@ -88,7 +100,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     def restore(self, stored: Encoded) -> EnsembleState:
         classes = {cls.__name__: cls for cls in (EnsembleState, Trees, LossSums)}
         state: EnsembleState = decode(stored, classes.__getitem__)
-        # Clearing `loss_sums` makes the next query `StartTrees`, which recomputes the gradients.
+        # Checkpoints do not store gradients. With `loss_sums` cleared, the solver's next query is
+        # `StartTrees`, which recomputes them.
         return replace(state, loss_sums=None)
 
     def steps(self, state: EnsembleState) -> list[Step]:
@@ -159,7 +172,10 @@ class EnsembleSolver(Solver[EnsembleState]):
     def _narrow(
         self, state: EnsembleState, search: QuantileSearch, weight: NDArray[np.int64]
     ) -> EnsembleState:
-        """Advance the quantile search, which yields either the leaf values or the baseline."""
+        """Pass a histogram of the residuals to the search for their quantiles.
+
+        Once the search is complete, its result sets the leaf values or corrects the baseline.
+        """
         search.narrow(weight)
         values = search.values
         if values is None:

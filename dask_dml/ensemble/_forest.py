@@ -34,21 +34,22 @@ from dask_dml.ensemble._kernels.scores import TRAINING
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.errors import IncompatibleError
 
-# A sample is drawn at most this many times per tree. The cap affects about 1 in 100,000 samples.
+# A sample appears at most this many times in one tree's bootstrap sample. This cap affects about 1
+# in 100,000 samples.
 _MAX_DRAWS = 7
 # - `_GROWING_BYTES`: memory budget for all the trees that are grown at the same time.
 # - `_TREE_ROW_BYTES`: bytes that one tree needs per sample.
 # - `_LEAF_BIN_BYTES`: bytes that one leaf needs per histogram bin.
 _GROWING_BYTES, _TREE_ROW_BYTES, _LEAF_BIN_BYTES = 256e6, 12, 48
-_CLASS_BASELINE = 0.5  # baseline prediction for each class
+_CLASS_BASELINE = 0.5  # A classifier's trees predict the difference of a class fraction from this.
 _FUNCTIONS = {"sqrt": math.sqrt, "log2": math.log2}
 
 
 class ForestBlockState(TreeBlockState):
     """A block's training state for a random forest.
 
-    Every tree is fitted to the residuals from the baseline. An output predicts either the target or
-    the fraction of one class. The raw predictions are out-of-bag: for each sample, they sum only
+    Every tree is fitted to the target minus a constant baseline. For classification, the target is
+    a 0/1 indicator of one class. The raw predictions are out-of-bag: for each sample, they sum only
     the trees that were not trained on it.
     """
 
@@ -104,9 +105,9 @@ class BaseForest(TreeEstimator):
         Number of trees. With more than two classes, this many trees are grown for each class.
     max_leaf_nodes : int or None
         Maximum number of leaves per tree. The leaves with the highest gain are split first. Unlike
-        in scikit-learn, it is limited by default, because every leaf that may still be split keeps
-        a histogram in the memory of this process. On datasets of 10,000 samples, the limit made
-        little difference to accuracy. On much larger datasets, a higher limit may help.
+        scikit-learn, this estimator has a limit by default, because a histogram is kept in this
+        process for every leaf that may still be split. On datasets of 10,000 samples, the limit
+        made little difference to accuracy. On much larger datasets, a higher limit may help.
     min_samples_split : int
         Minimum number of samples required to split a node.
     min_weight_fraction_leaf : float
@@ -165,10 +166,12 @@ class BaseForest(TreeEstimator):
             If the target has missing values.
         """
         state, summary = self._grow(X, y, sample_weight, self._make_solver)
-        # Prediction sums over the trees, as in boosting, so we scale them to get the average.
+        # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
+        # trees turns that sum into an average.
         trees = replace(state.trees, values=state.trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
-        # A classifier's loss is its error rate, which needs no normalisation.
+        # `state.value` is the out-of-bag mean squared error or error rate. Dividing the former by
+        # the variance gives R2. Accuracy needs no such division, so a classifier divides by 1.
         variance = 1.0 if is_classifier(self) else float(summary.target_moments.variance)
         self.oob_score_ = 1.0 - state.value / (variance if variance > 0.0 else 1.0)
         return self

@@ -1,7 +1,8 @@
-"""The tree grower: best-first (leaf-wise) growth that splits many nodes per query.
+"""The tree grower: best-first (leaf-wise) growth, splitting many nodes per request to the workers.
 
-A leaf's value comes from `compute_leaf_value` in `_kernels/splits.py`, which the split search uses
-too. For the quantile losses, `set_leaf_values` then replaces it with a quantile of the residuals.
+A leaf's value comes from `compute_leaf_value` in `_kernels/splits.py`. The search for the best
+split uses the same function. With a quantile loss, `set_leaf_values` later replaces each leaf's
+value with a quantile of its residuals.
 """
 
 from __future__ import annotations
@@ -33,29 +34,32 @@ from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import IncompatibleError
 
 _WORD_BITS = 64
-# Knuth's 64-bit LCG multiplier, which makes the hashes of different paths differ in all bits.
+# Multiplier for hashing a node's path from the root. It is Knuth's 64-bit LCG constant, which
+# spreads any difference between two paths over all bits of the hash.
 _PATH_FACTOR = 6364136223846793005
-# Splits with less than `typical_gain` are deferred if at least this fraction of the candidates
-# reaches that gain; see `TreeGrower._split_next`.
+# A split whose gain is below the smallest gain expected in the finished tree will probably be
+# discarded. Such splits are postponed if at least this fraction of the candidate splits reach the
+# expected gain; see `TreeGrower._split_next`.
 _TYPICAL_GAIN_FRACTION = 0.25
-# A tree that has reached `max_leaf_nodes` is complete once at most this fraction of its best splits
-# has yet to be made. Those splits are then made, and their children become leaves.
+# Once enough splits have been selected to reach `max_leaf_nodes`, growth ends when at most this
+# fraction of them are still to be made. Those are then made, and their children become leaves.
 _FINAL_SPLITS_FRACTION = 1 / 32
-# A split's gain must be this many times the gain that quantisation noise alone typically gives.
+# A split is made only if its gain is more than this many times the gain that would typically result
+# from the rounding noise of gradient quantisation alone.
 _MIN_GAIN_TO_NOISE = 16.0
-# Each task of the multithreaded split search handles this many sibling pairs.
+# The search for splits runs on several threads. Each task handles this many pairs of sibling nodes.
 _PAIRS_PER_TASK = 4
-# The pool grows by at least `_POOL_GROWTH` histograms at a time. One query builds at most
-# `_MAX_HISTOGRAM_BYTES` of histograms per tree.
+# A `HistogramPool` grows by at least `_POOL_GROWTH` histograms at a time. One request to the
+# workers builds at most `_MAX_HISTOGRAM_BYTES` of histograms per tree.
 _POOL_GROWTH, _MAX_HISTOGRAM_BYTES = 64, 2**28
 _NO_SAMPLES = NodeSums(0.0, 0.0, 0.0)
 
 
 @dataclass(frozen=True)
 class TreeParameters:
-    """Hyperparameters of a tree's splits and leaves. Features are in the order of `Binner`."""
+    """The hyperparameters for growing a tree. Features are numbered as in the binned data."""
 
-    offsets: NDArray[np.int64]  # see `Binner.offsets`
+    offsets: NDArray[np.int64]  # index of each feature's first bin, then the total number of bins
     is_category: NDArray[np.uint8]
     max_leaf_nodes: float
     max_depth: float
@@ -66,14 +70,15 @@ class TreeParameters:
     learning_rate: float = 1.0
     feature_fraction: float = 1.0  # fraction of the features that is sampled at each node
     min_samples_split: int = 2
-    pure_value: float = math.inf  # a node whose absolute value reaches this is pure: never split it
+    # A node whose absolute value is at least this large contains only one class, and is not split.
+    pure_value: float = math.inf
     max_leaf_value: float = math.inf  # bound on the absolute leaf value, before the learning rate
     # Sets of features that may interact within a branch; empty if there is no constraint.
     interaction_groups: tuple[frozenset[int], ...] = ()
 
     @cached_property
     def n_words(self) -> NDArray[np.int64]:
-        """Number of 64-bit words in a split bitset, for each feature."""
+        """For each feature, the number of 64-bit words in a bitset with one bit per bin."""
         n_words: NDArray[np.int64] = -(-np.diff(self.offsets) // _WORD_BITS)
         return n_words
 
@@ -85,8 +90,8 @@ class Splits(NamedTuple):
     """
 
     first: int
-    nodes: NDArray[np.int64]  # shape (s,)
-    columns: NDArray[np.int64]  # shape (s,)
+    nodes: NDArray[np.int64]  # the node that each split divides
+    columns: NDArray[np.int64]  # the feature that each split uses
     bitsets: NDArray[np.uint8]  # one bitset per split; bit b is set if bin b goes left
 
     def after(self, n: int) -> Splits:
@@ -96,10 +101,10 @@ class Splits(NamedTuple):
 
 
 class GrownTree(NamedTuple):
-    """A finished tree, in the form that blocks need to update their raw predictions."""
+    """A finished tree, as sent to the workers so that they can update their raw predictions."""
 
     splits: Splits
-    n_known: int  # number of splits that blocks already received with the previous query
+    n_known: int  # number of splits that the workers already received while the tree was growing
     leaves: NDArray[np.int64]  # node index of each leaf
     values: Array  # value of each leaf
 
@@ -111,16 +116,19 @@ class _Node:
     sums: NodeSums
     value: float = 0.0
     depth: int = 0
-    path: int = 0  # hash of the path from the root; it does not depend on the order of splitting
+    # A hash of the left and right turns from the root to this node. Unlike the node's index, it
+    # does not depend on the order in which nodes are split.
+    path: int = 0
     bounds: tuple[float, float] = (-np.inf, np.inf)
-    # The interaction groups that contain every feature used on the path from the root.
+    # Of the feature sets allowed by the interaction constraints, those that contain every feature
+    # used on the path from the root.
     interaction_groups: Sequence[frozenset[int]] = ()
-    histogram: int = 0  # slot of the node's histogram in the `HistogramPool`
+    histogram: int = 0  # index of the node's histogram in the `HistogramPool`
     # The remaining fields describe the node's best split. A gain of 0 means that it has none.
     gain: float = 0.0
     column: int = 0
-    bitset: Any = None  # bins that go left; see `Splits`
-    left: NodeSums = _NO_SAMPLES  # `sums` of the left child
+    bitset: Any = None  # bit b is set if bin b goes left
+    left: NodeSums = _NO_SAMPLES  # gradient sum, hessian sum and sample count of the left child
     children: int = 0  # index of the left child; 0 if the node has not been split
 
 
@@ -136,11 +144,11 @@ class HistogramPool:
         self._n_taken = 0
 
     def clear(self) -> None:
-        """Release all slots, but keep the memory allocated."""
+        """Mark all histograms as unused, but keep their memory allocated."""
         self._n_taken = 0
 
     def take(self, n: int) -> int:
-        """Reserve ``n`` consecutive histogram slots, and return the index of the first."""
+        """Reserve space for ``n`` consecutive histograms, and return the index of the first."""
         first = self._n_taken
         self._n_taken += n
         if self._n_taken > len(self.histograms):
@@ -156,14 +164,15 @@ class HistogramPool:
 
 
 class TreeGrower:
-    """Grows one tree from the histograms that the blocks build.
+    """Grows one tree from histograms that are built on the blocks of data.
 
-    In each query, the blocks apply ``splits`` and build the histograms of ``nodes_to_build``. Pass
+    In each step, the blocks apply ``splits`` and build the histograms of ``nodes_to_build``. Pass
     the histograms to `grow`, and repeat until ``is_complete`` is true.
 
     - ``nodes_to_build``: the root at first, and afterwards the smaller child of each new split.
-    - ``n_known``: the number of ``splits`` that the blocks received with earlier queries.
-    - ``typical_gain``: an estimate, from earlier trees, of the finished tree's smallest gain.
+    - ``n_known``: how many of the ``splits`` the blocks already received in earlier steps.
+    - ``typical_gain``: the smallest split gain expected in the finished tree, as estimated from
+      earlier trees.
     """
 
     def __init__(
@@ -183,7 +192,10 @@ class TreeGrower:
         self.splits = Splits(0, numbers, numbers, np.empty((0, n_bytes), np.uint8))
 
     def grow(self, histograms: NDArray[np.int32]) -> None:
-        """Take the histograms (c, 3, bins) of ``nodes_to_build``, and split the next nodes."""
+        """Find the best splits in the new histograms, and split the next batch of nodes.
+
+        ``histograms`` has shape (nodes, 3, bins), with one entry for each of ``nodes_to_build``.
+        """
         first, slots = self._pool.take(len(histograms)), np.full((len(histograms), 2), -1)
         if not self._nodes:
             self._add_root(histograms[0])
@@ -194,7 +206,7 @@ class TreeGrower:
                 parent = self._nodes[self._split[(node_id - 1) // 2]]
                 smaller, larger = self._nodes[node_id], self._nodes[(node_id - 1 ^ 1) + 1]
                 # The larger child's histogram is computed by subtracting the smaller child's from
-                # the parent's, and reuses the parent's slot.
+                # the parent's. The result overwrites the parent's histogram.
                 smaller.histogram, larger.histogram = slots[i] = first + i, parent.histogram
                 nodes += [smaller, larger]
         self._find_best_splits(nodes, histograms, slots)
@@ -217,17 +229,17 @@ class TreeGrower:
     def _split_next(self) -> None:
         """Split the next batch of nodes, and choose the children whose histograms to build.
 
-        Once the tree has `max_leaf_nodes` leaves, better splits found later may displace low-gain
-        ones. We therefore defer splits with less than ``typical_gain``, as long as enough other
-        candidates reach that gain. Deferring does not change the tree, and builds fewer histograms
-        for nodes that end up being discarded.
+        A tree keeps only its best ``max_leaf_nodes - 1`` splits, so a low-gain split may be
+        discarded when a better one is found later. We therefore postpone splits whose gain is below
+        ``typical_gain``, as long as enough other candidates reach that gain. Postponing does not
+        change the final tree, but it avoids building histograms for nodes that get discarded.
         """
         self.n_known, self.nodes_to_build = len(self._split), list[int]()
         while not (self.nodes_to_build or self.is_complete):
             best = self._select_splits()
             new = [node_id for node_id in best if not self._nodes[node_id].children]
-            # Each query costs a few milliseconds, so we do not spend one on the children of the
-            # last few splits of a full tree.
+            # Each request for histograms costs a few milliseconds. If the tree has reached its leaf
+            # limit and only a few splits remain, we make them without examining their children.
             is_full = len(best) >= self._parameters.max_leaf_nodes - 1
             self.is_complete = len(new) <= (_FINAL_SPLITS_FRACTION * len(best) if is_full else 0)
             likely = [node_id for node_id in new if self._nodes[node_id].gain >= self._usual_gain]
@@ -277,8 +289,7 @@ class TreeGrower:
     def _bound_children(self, node: _Node) -> None:
         """Clip the children's values to the node's bounds, and apply its monotonic constraint.
 
-        The children also get bounds of their own, which keep all their descendants in the required
-        order.
+        Each child also gets its own bounds, so that the leaves below it respect the constraint too.
         """
         monotonic_cst, children = self._parameters.monotonic_cst[node.column], self._children(node)
         lower, upper = node.bounds
@@ -310,7 +321,7 @@ class TreeGrower:
         return left + int(self._nodes[left].sums.n_samples > self._nodes[left + 1].sums.n_samples)
 
     def _add_node_with_leaf_value(self, node: _Node) -> None:
-        """Compute a node's leaf value, which `_bound_children` clips later, and add the node."""
+        """Compute a node's unclipped leaf value, and append the node to the tree."""
         sums, l2 = node.sums, self._parameters.l2_regularization
         node.value = compute_leaf_value(sums.sum_gradients, sums.sum_hessians, l2, -np.inf, np.inf)
         self._nodes.append(node)
@@ -370,8 +381,8 @@ class TreeGrower:
                 mask[list(frozenset().union(*node.interaction_groups))] = True
         if parameters.feature_fraction < 1.0:
             n_drawn = np.ceil(parameters.feature_fraction * allowed.sum(axis=1) - 1e-9)
-            # Each (node, feature) pair gets its own hash input. If nodes shared inputs, the feature
-            # subsets of siblings would be correlated.
+            # Features are sampled by hashing a number that is unique to each (node, feature) pair.
+            # If nodes shared these numbers, siblings would get correlated feature subsets.
             hash_inputs = np.array([[node.path] for node in nodes], np.uint64) * np.uint64(
                 n_columns
             )
@@ -391,8 +402,7 @@ class TreeGrower:
     def set_leaf_values(self, values: Array) -> None:
         """Overwrite the values of the ``leaves``.
 
-        Values that violate a monotonic constraint are clipped to the midpoint between the two
-        siblings.
+        If two siblings violate a monotonic constraint, their values are clipped to their midpoint.
         """
         for node_id, value in zip(self.leaves, values, strict=True):
             self._nodes[node_id].value = float(value)
@@ -407,9 +417,10 @@ class TreeGrower:
             self._bound_children(node)
 
     def finish(self, output: int) -> tuple[Trees, GrownTree]:
-        """Return the finished tree in two forms: for prediction, and for updating the blocks.
+        """Return the finished tree in two forms.
 
-        Splits that were made early and later displaced by better ones are pruned.
+        `Trees` is used for prediction, and `GrownTree` is sent to the workers to update their raw
+        predictions. Splits that were made early but later displaced by better ones are pruned.
         """
         kept = set(self._select_splits())
         new_ids, order = {0: 0}, [0]

@@ -46,7 +46,8 @@ from dask_dml.errors import DataError, IncompatibleError
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000
-# Up to this many samples, the validation set has exactly the requested size.
+# For datasets of up to this many samples, the validation set has exactly the requested size. For
+# larger ones, its size is approximate.
 _MAX_EXACT_SPLIT_ROWS = 100_000
 # Blocks keep a second, column-major copy of the binned data only if it is at most this large.
 _MAX_COPY_BYTES = 2**28
@@ -83,8 +84,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
         passed to `fit`. If None, early stopping uses the training loss.
     n_iter_no_change : int
-        Stop early if none of the last ``n_iter_no_change`` iterations has improved on the iteration
-        that preceded them.
+        Stop early if none of the last ``n_iter_no_change`` iterations has improved on the loss that
+        was reached just before them.
     tol : float
         Minimum decrease in the loss that counts as an improvement.
 
@@ -133,8 +134,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         sample_weight : array-like, dask array or Series of shape (n,), optional
         X_val, y_val, sample_weight_val : like X, y and sample_weight, optional
             Validation set for early stopping. It is binned and kept in the memory of this process,
-            at one byte per value. A pipeline passes it through untransformed, unless the pipeline
-            has ``transform_input=["X_val"]``.
+            at one byte per value. A `Pipeline` does not apply its transformers to ``X_val`` unless
+            it was created with ``transform_input=["X_val"]``.
 
         Returns
         -------
@@ -251,7 +252,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         return tuple(block.after([encoder, init_step]) for block in blocks)
 
     def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
-        """Return `interaction_cst` as sets of feature indices in the binner's feature order."""
+        """Return `interaction_cst` as sets of feature indices, numbered as in the binned data."""
         given, n_columns = self.interaction_cst, len(binner.columns)
         if given is None:
             return ()
@@ -279,7 +280,10 @@ class BaseHistGradientBoosting(TreeEstimator):
     def _map_stages(
         self, X: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
     ) -> Iterator[Any]:
-        """Yield a function of the raw predictions after each iteration, computed in one pass."""
+        """For each boosting iteration, yield ``function`` applied to the raw predictions so far.
+
+        All iterations are computed together, in one pass over X.
+        """
         apply = partial(_apply_to_stages, function, self._ensemble)
         stages = self._map_rows(apply, X, dtype, self.n_iter_ * max(width, 1))
         for i in range(self.n_iter_):
@@ -287,9 +291,11 @@ class BaseHistGradientBoosting(TreeEstimator):
 
 
 def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
-    """Return the fraction for which `count_draws` yields the requested validation set size.
+    """Return a sampling fraction that makes the validation set come out at the requested size.
 
-    ``wanted`` is either a fraction or a number of samples.
+    `count_draws` selects a row if its hash, scaled to [0, 1), is below the fraction. We therefore
+    pick a fraction that lies between two of the sorted hashes. ``wanted`` is either a fraction or a
+    number of samples.
     """
     fraction = wanted if wanted < 1.0 else wanted / n_rows
     n_ranked = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
@@ -304,7 +310,10 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
 
 
 def _apply_to_stages(function: Callable[[Array], Any], ensemble: Ensemble, X: Any) -> NDArray[Any]:
-    """Apply a function to the raw predictions of each stage, shape (n, iterations * width)."""
+    """Apply ``function`` to the raw predictions after each boosting iteration.
+
+    The results are stacked side by side, so that there is one row per sample.
+    """
     bins, n_outputs = ensemble.binner(X), len(ensemble.baseline)
     raw_predictions, stages = np.repeat(ensemble.baseline[:, None], len(bins), axis=1), []
     for first in range(0, len(ensemble.trees), n_outputs):

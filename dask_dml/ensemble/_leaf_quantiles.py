@@ -1,9 +1,9 @@
 """Weighted quantiles of the residuals in each leaf, computed by a two-pass radix selection.
 
-Each residual is mapped to a 20-bit integer that preserves the order and 12 significant bits, and
-that integer is split into two 10-bit digits. A histogram of the upper digits gives the upper digit
-of the quantile. A second histogram, restricted to the samples with that upper digit, gives the
-lower digit.
+Each residual is mapped to a 20-bit integer, its *rank*. Ranks sort in the same order as residuals,
+and keep 12 significant bits of their values. A rank is split into two 10-bit digits. A histogram of
+the upper digits gives the upper digit of the quantile. A second histogram, restricted to the
+samples with that upper digit, gives the lower digit.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from numpy.typing import NDArray
 from dask_dml._utils.typing import Array
 
 _DIGIT_BITS, _DROPPED_BITS = 10, 12
-_ZERO = 1 << (2 * _DIGIT_BITS - 1)  # rank of a residual of 0
-# Histogram offsets, as in `Binner.offsets`, for one digit. Bin 0 collects the excluded samples.
+_ZERO = 1 << (2 * _DIGIT_BITS - 1)  # the integer that `rank_residuals` maps a residual of 0 to
+# The first bin and the number of bins in a histogram of one digit, laid out like `Binner.offsets`.
+# There is one bin per value of the digit, plus bin 0 for the samples that are left out.
 OFFSETS = np.array([0, 1 + (1 << _DIGIT_BITS)])
 
 
 def rank_residuals(residuals: Array) -> NDArray[np.int32]:
     """Map residuals to 20-bit integers that sort in the same order."""
-    with np.errstate(over="ignore"):  # Overflow is harmless, as infinity has a rank too.
+    # A residual that overflows float32 becomes infinite, which still sorts correctly.
+    with np.errstate(over="ignore"):
         bits = residuals.astype(np.float32).view(np.int32)
     size = ((bits & 0x7FFFFFFF) + (1 << (_DROPPED_BITS - 1))) >> _DROPPED_BITS
     return np.where(bits < 0, _ZERO - size, _ZERO + size)
@@ -32,10 +34,11 @@ def rank_residuals(residuals: Array) -> NDArray[np.int32]:
 def bin_digits(
     ranks: NDArray[np.int32], upper: NDArray[np.int64] | None = None
 ) -> NDArray[np.uint8]:
-    """Bin the ranks by their upper digit or, if ``upper`` is given, by their lower digit.
+    """Return a histogram bin for each 20-bit integer from `rank_residuals`.
 
-    In the second case, samples whose upper digit differs from ``upper`` go to bin 0. The result has
-    shape (n, 2), which is the layout of one wide feature; see `_kernels`.
+    By default, the bin is 1 plus the integer's upper 10 bits. If ``upper`` is given, the bin is 1
+    plus the lower 10 bits where the upper bits equal ``upper``, and 0 elsewhere. Each bin is stored
+    as two bytes, as the histogram kernels expect, so the result has shape (n, 2).
     """
     bins = 1 + (ranks >> _DIGIT_BITS)
     if upper is not None:
@@ -47,21 +50,21 @@ def bin_digits(
 class QuantileSearch:
     """Computes the ``level`` quantile, between 0 and 1, of the residuals in each given leaf.
 
-    Call `narrow` twice with the total sample weight per bin, shape (leaves, bins): first for the
-    upper digits, then for the lower digits. After that, ``values`` holds the quantiles, shape
-    (leaves,).
+    The quantiles are 20-bit integers from `rank_residuals`, determined 10 bits at a time. Call
+    `narrow` twice with a histogram of sample weights, shape (leaves, bins): first for the upper 10
+    bits, then for the lower 10. After that, ``values`` holds the quantiles as floats, one per leaf.
     """
 
     def __init__(self, level: float, leaves: Sequence[int]) -> None:
         self._level, self.leaves = level, tuple(leaves)
         self.upper = np.empty(0, np.int64)
-        # After the first pass: the weight still needed to reach each quantile, counted from the
-        # start of the bin `upper`.
+        # The first pass locates the bin that contains each quantile (`upper`). This is how much
+        # sample weight within that bin lies at or below the quantile.
         self._remaining_weight = np.empty(0)
         self.values: Array | None = None
 
     def narrow(self, weight: NDArray[np.int64]) -> None:
-        """Determine the next digit of each quantile from that digit's histograms."""
+        """Determine the next 10 bits of each leaf's quantile from a histogram of those bits."""
         weight = weight[:, 1:]
         total = weight.cumsum(axis=1)
         if not len(self.upper):

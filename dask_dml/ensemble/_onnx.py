@@ -16,7 +16,8 @@ from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._predictor import Ensemble, Trees
 
 _TREES = "ai.onnx.ml"
-# We target the oldest versions with the operators we need, so older runtimes can load the file.
+# We target the oldest ONNX versions that have the operators we need, so that older runtimes can
+# load the file.
 _IR_VERSION, _VERSIONS = 8, {"": 13, _TREES: 4}
 
 
@@ -67,7 +68,8 @@ def write_onnx(
             parts.append(add("LabelEncoder", [column], encoded, **bins, default_tensor=np.zeros(1)))
         features = add("Concat", parts, "features", axis=1)
         positions = np.argsort(np.argsort(is_category, kind="stable"))
-    # For a binary logit, we prepend a constant 0 for the first class, so that softmax applies.
+    # A binary classifier has one raw prediction, the log-odds. We prepend a constant 0 for the
+    # first class, so that softmax gives the probabilities of both classes.
     n_before = int(link == "logit" and len(baseline) == 1)
     baseline = np.append(np.zeros(n_before), baseline)
     fields = _describe_nodes(ensemble.trees, binner, positions, n_before)
@@ -128,17 +130,18 @@ def _describe_nodes(
 ) -> dict[str, Any]:
     """Return the ONNX attributes that describe all nodes and leaves.
 
-    Many runtimes support only threshold splits, so a categorical split becomes a chain of threshold
-    nodes. The chain has one node per boundary between bins that go different ways, and all its
-    nodes lead to the same two children.
+    Many runtimes support only threshold splits, so a categorical split is written as a chain of
+    threshold tests on the bin index. There is one test wherever two adjacent bins go to different
+    children. Each test leads either to one of the split's two children or to the next test.
 
-    - ``positions``: the index in the ONNX operator's input of each of the binner's features.
+    - ``positions``: for each feature of ``binner``, its column in the ONNX operator's input.
     - ``n_before``: 1 if a constant output for the first class precedes the trees' outputs, else 0.
     """
     nodes, ends = list[_Node](), [*trees.roots[1:, 0].tolist(), len(trees.columns)]
     lefts = trees.children.tolist()
     for t, (root, end) in enumerate(zip(trees.roots[:, 0].tolist(), ends, strict=True)):
-        # The extra nodes of the chains are numbered after the tree's original nodes.
+        # A categorical split may need several ONNX nodes. The extra ones are numbered after the
+        # tree's original nodes.
         original, extra = list[_Node](), list[_Node]()
         for node in range(root, end):
             if lefts[node] == node:
@@ -182,7 +185,7 @@ def _split_into_ranges(
     words = trees.words[first : first + -(-binner.sizes[column] // 64)]
     go_left = np.unpackbits(words.view(np.uint8), bitorder="little")[: binner.sizes[column]]
     missing_left = int(go_left[0])
-    if binner.is_category[column]:  # The trees receive bin indices for these features.
+    if binner.is_category[column]:  # In the ONNX model, categorical features are bin indices.
         last = np.flatnonzero(go_left[1:] != go_left[:-1])
         return last.astype(float).tolist(), go_left[[*last, -1]].tolist(), missing_left
     go_left = go_left[1:]

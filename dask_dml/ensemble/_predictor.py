@@ -18,7 +18,7 @@ from dask_dml.ensemble._binning import Binner
 if TYPE_CHECKING:
     from dask_dml.ensemble._kernels.predictions import Moves, TreeArrays
 
-# Samples are predicted in batches of this size, so that their values and bins stay in the cache.
+# Samples are predicted in batches of this size, so that each batch stays in the CPU cache.
 _PIECE_ROWS = 4096
 
 
@@ -30,11 +30,15 @@ class Trees:
     marked by being its own child. The field names are also the keys in saved models.
     """
 
-    roots: NDArray[np.int64]  # root node and output index of each tree, shape (t, 2)
-    columns: NDArray[np.int64]  # feature of each split, in the order of `Binner`, shape (m,)
+    # For each tree, the index of its root node and of the model output that it predicts; (t, 2).
+    roots: NDArray[np.int64]
+    # The feature that each node splits on, as an index into `Binner.columns`; shape (m,).
+    columns: NDArray[np.int64]
     children: NDArray[np.int64]  # left child of each node, shape (m,)
-    rules: NDArray[np.int64]  # index in `words` at which each node's bitset starts, shape (m,)
-    words: NDArray[np.uint64]  # concatenated split bitsets; bit b is set if bin b goes left
+    # Each split is stored as a bitset, in which bit b is set if bin b goes left. `words` holds all
+    # bitsets end to end, and `rules[i]` is the index in `words` where node i's bitset starts.
+    rules: NDArray[np.int64]
+    words: NDArray[np.uint64]
     values: Array  # value of each node, shape (m,)
     gains: Array  # gain of each node's split, shape (m,)
     weights: Array  # number of training samples in each node, shape (m,)
@@ -65,7 +69,8 @@ class Trees:
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""
         nodes = np.append(self.roots[:, 0], len(self.columns))[[first, stop]]
-        # Each tree's first bitset is a dummy that its leaves share, so the minimum is its start.
+        # Find where each tree's split bitsets start in `words`. A tree's leaves all point to a
+        # dummy bitset that comes first, so the start is the tree's smallest entry in `rules`.
         starts = np.minimum.reduceat(self.rules, self.roots[:, 0])
         words = np.append(starts, len(self.words))[[first, stop]]
         arrays = {field.name: getattr(self, field.name)[slice(*nodes)] for field in fields(self)}
@@ -86,7 +91,7 @@ class Trees:
 
     @cached_property
     def kernel_arrays(self) -> TreeArrays:
-        """The trees as an argument for kernels."""
+        """The trees as a `TreeArrays` named tuple, which can be passed to numba kernels."""
         from dask_dml.ensemble._kernels.predictions import TreeArrays
 
         roots, outputs = self.roots.T.copy()
@@ -103,13 +108,17 @@ class Trees:
 
     @cached_property
     def _moves(self) -> Moves:
-        """The trees translated into moves, the format used by the prediction kernel."""
+        """The trees in the format of the SIMD prediction kernel.
+
+        Each split becomes one or more "moves". A move sends the node's samples to the left child if
+        their bin lies in a given range.
+        """
         from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, Moves, build_moves
 
-        # Each bitset ends where the next one starts.
+        # The splits' bitsets are stored end to end, so each ends where the next one starts.
         firsts = np.append(np.unique(self.rules), len(self.words))
         ends = firsts[np.searchsorted(firsts, self.rules, side="right")]
-        # We allocate one move for each run of consecutive set bits within a word.
+        # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
         n_ranges = np.bitwise_count(self.words & ~(self.words << np.uint64(1)))
         before = np.append(0, np.cumsum(n_ranges, dtype=np.int64))
         is_split = self.children != np.arange(len(self.children))
@@ -141,8 +150,8 @@ class Ensemble:
 
         first, *others = range(0, max(X.shape[0], 1), _PIECE_ROWS)
         pieces = [predict_batch(first)]
-        # Only the main thread uses all cores. Any other caller, such as a Dask worker thread, is
-        # assumed to run in a pool that already keeps them busy.
+        # Use all cores only when called from the main thread. Any other thread, such as a Dask
+        # worker's, is assumed to belong to a thread pool that already keeps the cores busy.
         is_main_thread = threading.current_thread() is threading.main_thread()
         with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
             pieces += pool.map(predict_batch, others)

@@ -51,8 +51,8 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
         np.empty(n_nodes, np.int64), np.empty(n_nodes), np.empty(n_nodes, np.int64)
     )
     trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
-    # Quadrature with n points is exact up to degree 2 n - 1. The degree of our integrand is less
-    # than the number of distinct features on the path.
+    # Quadrature with n points is exact for polynomials up to degree 2 n - 1. Our integrand's degree
+    # is less than the number of distinct features on a path from the root to a leaf.
     n_points = max(-(-int(paths.counts.max(initial=0)) // (2 * LANES)), 1) * LANES
     abscissas, weights = np.polynomial.legendre.leggauss(n_points)
     points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])

@@ -1,7 +1,8 @@
 """Input handling for text documents, and lazy encoding of documents into blocks of features.
 
-Lazy documents are wrapped in a `FrameEncoding` with one column. The function that encodes them is
-sent to the workers only once, since a vocabulary may contain millions of words.
+Documents in a Dask collection ("lazy" documents) are wrapped in a `FrameEncoding`, which pairs a
+Dask DataFrame with a function to apply to each partition. That function is sent to the workers only
+once, since it may hold a vocabulary of millions of words.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Converter = Callable[[Any], Any]
 
 
 def open_documents(X: Any, kinds: Any = (str, bytes)) -> FrameEncoding | list[Any]:
-    """Return lazy documents as a table with one column, and in-memory documents as a list.
+    """Return Dask input as a one-column `FrameEncoding`, and in-memory input as a list.
 
     ``kinds`` are the accepted types of a document. Raises DataError for a single string, for
     several columns, and for values that are not text.
@@ -119,7 +120,11 @@ def read_documents(values: Any, kinds: Any = (str, bytes)) -> list[Any]:
 
 
 def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: Any) -> Any:
-    """Lazily apply ``converter`` to each block; a block without rows gives ``empty`` instead."""
+    """Lazily apply ``converter`` to each block of ``rows``.
+
+    ``empty`` is an output block with zero rows. It defines the output's type and number of columns,
+    and is the result for any block without rows.
+    """
     step: Any = partial(_encode_block, converter, empty)
     is_sparse = not isinstance(empty, np.ndarray)
     if is_sparse:

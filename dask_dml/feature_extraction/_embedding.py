@@ -38,7 +38,8 @@ from dask_dml.feature_extraction._documents import encode_blocks, open_documents
 
 Vectors = NDArray[np.float32]
 
-# Possible paths of the ONNX file within a repository or folder, and the other files that are read.
+# The files of a model, relative to its folder or Hub repository: the two possible locations of the
+# ONNX file, the tokenizer, and the optional configuration files.
 _MODELS = ("onnx/model.onnx", "model.onnx")
 _TOKENIZER = "tokenizer.json"
 _SETTINGS = ("config.json", "tokenizer_config.json", "1_Pooling/config.json")
@@ -56,13 +57,13 @@ class TextEmbedder(  # type: ignore[call-arg]
 ):
     """Turn text into sentence embeddings with a pretrained model.
 
-    Texts with similar meanings get similar vectors, even if they have no word in common. Token
-    vectors are mean-pooled, or the first (CLS) vector is used if the model's configuration
-    specifies that, and the result is scaled to unit norm. Missing and empty texts give zeros.
+    Texts with similar meanings get similar vectors, even if they have no word in common. A text's
+    embedding is the mean of its token vectors, scaled to unit norm. If the model is configured for
+    CLS pooling, the first token's vector replaces the mean. Missing and empty texts give zeros.
 
-    Lazy input is embedded on the workers, block by block. Embedding takes far longer than fitting a
-    linear model, so if the features do not fit in the workers' memory, store them once with
-    `dask_dml.write_dataset`.
+    Dask input is embedded on the workers, block by block. Embedding takes far longer than fitting a
+    linear model. If the embeddings do not fit in the workers' memory, save them with
+    `dask_dml.write_dataset`, so that they are computed only once.
 
     Parameters
     ----------
@@ -143,7 +144,7 @@ class TextEmbedder(  # type: ignore[call-arg]
         return in_container(embeddings, X if is_table else None, self)
 
     def _load(self) -> Model:
-        with _loading:  # otherwise each thread of a worker would load it
+        with _loading:  # The lock stops a worker's threads from each loading the model.
             return _load_once(str(self.model), self.revision_, int(self.max_tokens))
 
     def _embed_partition(self, part: Any) -> Vectors:
@@ -192,7 +193,7 @@ class Model:
             self._tokenizer.encode(text).ids if text.strip() else [] for text in plain
         ]
         lengths = np.array([*map(len, tokens)], np.intp)
-        # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
+        # Sorting by length minimises the padding within each batch. Empty texts are skipped.
         order = np.argsort(lengths, kind="stable")[np.count_nonzero(lengths == 0) :]
         batches = [order[at : at + _BATCH_SIZE] for at in range(0, len(order), _BATCH_SIZE)]
         vectors = np.zeros((len(texts), self.width), np.float32)

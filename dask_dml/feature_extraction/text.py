@@ -1,7 +1,8 @@
 """Bag-of-words features and pretrained embeddings for text collections of any size.
 
-The vectorizers extend the scikit-learn classes of the same name. scikit-learn's own code fits and
-transforms in-memory text, and transforms each block of lazy text.
+The vectorizers extend the scikit-learn classes of the same name. In-memory text is handled entirely
+by scikit-learn. Lazy text, meaning text in a Dask collection, is fitted by the code here and then
+transformed by scikit-learn, one block at a time.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ __all__ = [
 
 
 class _Vectorizer(SavedWhole, BaseEstimator):
-    """Mixin that extends a scikit-learn vectorizer to more containers and to lazy documents."""
+    """Mixin that lets a scikit-learn vectorizer accept DataFrames and Dask collections."""
 
     def fit(self, raw_documents: Any, y: Any = None) -> Self:
         """Learn the vocabulary, in a single pass if the documents are lazy.
@@ -96,12 +97,19 @@ class _Vectorizer(SavedWhole, BaseEstimator):
 
     @property
     def _kinds(self) -> Any:
-        """The accepted document types: text, or any object with a custom callable or file input."""
+        """The Python types that a document may have.
+
+        Normally these are str and bytes. Any object is accepted if the vectorizer reads files, or
+        has a custom preprocessor, tokenizer or analyzer.
+        """
         has_callable = self.preprocessor or self.tokenizer or callable(self.analyzer)
         return object if has_callable or self.input != "content" else (str, bytes)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        """Fit to lazy documents, and return them with their partition lengths, if known."""
+        """Fit to documents in a Dask collection, and return the documents.
+
+        Subclasses that read the documents also record each partition's length in the result.
+        """
         super().fit([])
         self.build_analyzer()  # warns about stop words that can never match
         return documents
@@ -133,11 +141,12 @@ class HashingVectorizer(_Vectorizer, sklearn_text.HashingVectorizer):
 
 @dataclass(frozen=True)
 class _Words:
-    """Word counts of one or more partitions, whose numbers of documents are in ``lengths``."""
+    """Word counts, summed over one or more partitions of documents."""
 
-    lengths: tuple[int, ...]
-    documents: Counter[str]  # the document frequency of each word
-    occurrences: Counter[str]  # total count of each word, if `max_features` needs it
+    lengths: tuple[int, ...]  # number of documents in each partition
+    documents: Counter[str]  # number of documents that contain each word
+    # Total number of occurrences of each word. It is left empty unless `max_features` needs it.
+    occurrences: Counter[str]
 
     def __add__(self, other: _Words) -> _Words:
         return _Words(
@@ -177,7 +186,11 @@ class _WordCounter(_Vectorizer):
         return replace(documents, lengths=words.lengths)
 
     def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that counts a partition's words, or None if no pass is needed."""
+        """Return a function that counts the words in a partition.
+
+        Returns None if no counts are needed, because the vocabulary is fixed and there are no IDF
+        weights to learn.
+        """
         open_documents(documents.frame, self._kinds)  # raises on numeric or multi-column input
         # The parameters are validated here so that scikit-learn's warnings appear on the client.
         if self.vocabulary is not None:
@@ -194,7 +207,7 @@ class _WordCounter(_Vectorizer):
     def _with_summary(
         self, documents: FrameEncoding, words: _Words, later: Sequence[Any] = ()
     ) -> FrameEncoding:
-        """Attach the word counts to the documents, so that `fit` needs no further pass."""
+        """Attach word counts to the documents, so that `fit` need not read the documents again."""
         return replace(documents, surrogate=words)
 
     def _build_vocabulary(self, word_counts: _Words) -> dict[str, int]:
@@ -221,7 +234,7 @@ class _WordCounter(_Vectorizer):
         return {words[j]: number for number, j in enumerate(kept)}
 
     def _fit_idf(self, word_counts: _Words) -> None:
-        """Learn the term weights; this does nothing unless a subclass overrides it."""
+        """Learn the IDF weights. This does nothing here; `TfidfVectorizer` overrides it."""
 
     def _empty_block(self) -> Any:
         check_vocabulary(self)
@@ -286,8 +299,8 @@ class TfidfTransformer(  # type: ignore[call-arg]
 ):
     """Transform a matrix of token counts to TF-IDF features.
 
-    Parameters, attributes and results are the same as in scikit-learn's ``TfidfTransformer``. Lazy
-    counts are fitted in one pass.
+    Parameters, attributes and results are the same as in scikit-learn's ``TfidfTransformer``. If
+    the counts are a Dask array or a dataset, `fit` reads them in one pass.
 
     Examples
     --------

@@ -27,12 +27,13 @@ from dask_dml.metrics._summary import (
 _MAX_GROUPS = 12
 # A category is reported as biased if its mean residual exceeds this many standard errors.
 _Z_THRESHOLD = 4.0
-# Categories with fewer rows than this are never reported, as their standard error is unreliable.
+# A category with fewer rows than this is never reported as biased, because its standard error is
+# unreliable.
 _MIN_GROUP_ROWS = 33
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
 _MAX_PERIODS = 60
-# Each period has its length in days, its pandas frequency and its display name.
+# The periods by which a time plot can be grouped: (length in days, pandas frequency, display name).
 _PERIODS = (
     (1 / 24, "h", "hour"),
     (1.0, "D", "day"),
@@ -61,8 +62,8 @@ def analyse_test_set(
     """Compute all the test set results that `report.html` displays."""
     # The metrics and the feature importance take about equally long, so they run concurrently.
     with warnings.catch_warnings(), ThreadPoolExecutor(1) as pool:
-        # Warnings are ignored here. `run_test_pass` has already warned about the data, and warnings
-        # from the small bootstrap fits say nothing about the user's model.
+        # Ignore warnings. `run_test_pass` has already warned about the data, and warnings from the
+        # bootstrap refits behind the error bands say nothing about the user's model.
         warnings.simplefilter("ignore")
         measured = pool.submit(_analyse_predictions, steps, tested, target)
         importance = None
@@ -77,8 +78,8 @@ def _has_one_target(steps: FittedSteps, scored: ScoredSamples) -> bool:
 
 def _analyse_predictions(steps: FittedSteps, tested: EvaluationData, target: str) -> dict[str, Any]:
     scored = tested.scored
-    # Sort the rows by score. `_count_by_threshold` and `_describe_errors` rely on this order, and
-    # it speeds up the metrics that sort.
+    # Sort the rows by the model's output. `_count_by_threshold` and `_describe_errors` rely on this
+    # order, and metrics that sort internally, such as AUC, run faster.
     if scored.scores.ndim == 1:
         order = np.argsort(scored.scores)
         scored = ScoredSamples._make(None if each is None else each[order] for each in scored)
@@ -164,8 +165,8 @@ def _compare_with_baseline(steps: FittedSteps, scored: ScoredSamples) -> tuple[l
 def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
     """Return the name of the model's loss, and whether it is worse than the baseline's.
 
-    Classifiers without probabilities are compared by error rate. If the baseline has zero loss, the
-    test target is constant and the comparison is meaningless, so the model is not flagged.
+    Classifiers without probabilities are compared by error rate. A baseline with zero loss means
+    that the test target is constant. In that case the model is never reported as worse.
     """
     values = {name: np.array([own, baseline]) for name, _, own, baseline in metrics}
     names = [_METRICS[key][0] for key in ("log_loss", "rmse") if _METRICS[key][0] in values]
@@ -174,7 +175,7 @@ def _compare_losses(metrics: list[Any]) -> tuple[str, bool]:
 
 
 def _format(number: float) -> str:
-    """Format a number with four significant digits, using an exponent only if it is tiny."""
+    """Format a number to four significant digits; only tiny numbers get scientific notation."""
     rounded = float(f"{number:.4g}")
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
@@ -202,7 +203,10 @@ def _average(sums: pd.DataFrame) -> pd.DataFrame:
 
 
 def _detect_biased_groups(groups: dict[str, pd.DataFrame]) -> dict[str, Any]:
-    """Return the categories with the largest significant gaps between predicted and actual mean."""
+    """Find the categories whose mean prediction differs significantly from their mean target.
+
+    The result lists those with the largest differences.
+    """
     biased: list[list[Any]] = []
     groups = {column: sums for column, sums in groups.items() if len(sums) > 1}
     for column, sums in groups.items():
@@ -258,9 +262,9 @@ def _count_by_threshold(
 ) -> dict[str, Any]:
     """For a range of thresholds, count the rows predicted positive and the true positives.
 
-    ``values`` holds the probabilities or scores in ascending order, and ``actual`` the 0/1 labels.
-    The result also has the thresholds, the default threshold, and the total weight of all rows and
-    of the positive rows.
+    ``values`` holds the probabilities or decision function values in ascending order, and
+    ``actual`` the 0/1 labels. Besides the two counts, the result contains the thresholds tried, the
+    default threshold, the total weight of all rows, and the total weight of the positive rows.
     """
     thresholds = np.quantile(values, np.linspace(0.0, 1.0, 101))
     thresholds = np.append(thresholds, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
@@ -285,7 +289,7 @@ def _count_by_threshold(
 def _describe_classes(
     classes: NDArray[Any], scored: ScoredSamples, weight: Array
 ) -> dict[str, Any]:
-    """Return the confusion matrix, and each class's support, predictions and true positives."""
+    """Return the confusion matrix, and per-class counts of true, predicted and correct labels."""
     codes = np.searchsorted(classes, scored.y)
     predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
     true_positives, support, n_predicted = count_by_class(codes, predicted, weight, len(classes))
@@ -302,7 +306,7 @@ def _describe_classes(
 
 
 def _describe_errors(predicted: Array, actual: Array) -> dict[str, Any]:
-    """Return the actual values binned by prediction, and the distribution of the residuals."""
+    """Return the data for two regression plots: actual versus predicted, and residual histogram."""
     errors = actual - predicted
     # The rows are already sorted by prediction, so equal slices of them are quantile bins.
     parts = np.array_split(np.arange(len(errors)), min(20, len(errors)))

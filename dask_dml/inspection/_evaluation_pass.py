@@ -1,8 +1,8 @@
 """The single pass over the test set that a model report is based on.
 
-It collects the model's output for every row, a random sample of the rows, and the sums needed to
-compare predictions with targets per category and per hour. Each chunk, partition or slice of the
-test set (a "part") is processed separately.
+The pass collects the model's output for every row, and a random sample of the rows. It also sums
+the predictions and targets by category and by hour, for the error analysis. Each chunk, partition
+or slice of the test set (a "part") is processed separately.
 """
 
 from __future__ import annotations
@@ -66,10 +66,12 @@ _PART_ROWS = 250_000
 # The error analysis skips columns with too many distinct values, such as ids. The limit is
 # `_MAX_NUMERIC_VALUES` for numeric columns and `_MAX_CATEGORIES` for all others.
 _MAX_CATEGORIES, _MAX_NUMERIC_VALUES = 1_000, 20
-# A matrix with more columns than this is not converted to a dense table. Its report then has no
-# error analysis by category and no feature importance.
+# A matrix with more columns than this is too large to convert to a DataFrame, so the report omits
+# the feature importance and the error analysis by category.
 _MAX_COLUMNS = 2_000
 MISSING = "missing"
+# The sums kept for each group of rows: the row count, the total sample weight, and the weighted
+# sums of the predictions, the targets and the squared errors.
 SUMS = ("rows", "weight", "predicted", "actual", "squares")
 
 
@@ -89,7 +91,8 @@ class FittedSteps:
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
         """Return the columns that the model was fitted on, leaving out extras such as the target.
 
-        All ``columns`` are returned if the fitted names are unknown or are not all among them.
+        If the model recorded no column names, or if some of them are not in ``columns``, all of
+        ``columns`` are returned.
         """
         first, columns = self.first[0] if self.first else self.last, [*columns]
         fitted_columns = [*getattr(first, "feature_names_in_", columns)]
@@ -102,10 +105,11 @@ class FittedSteps:
         return X
 
     def compute_outputs(self, scores: Array) -> Array:
-        """Convert scores to probabilities, or to a regressor's predictions, of shape (n, K).
+        """Convert raw predictions to probabilities; a regressor's predictions are only reshaped.
 
-        For binary classification, K is 1 and the column refers to the positive class. A classifier
-        without `predict_proba` gets 1 for the predicted class and 0 for the others.
+        The result has shape (n, K). For binary classification, K is 1 and the column refers to the
+        positive class. If the classifier has no `predict_proba`, the predicted class gets 1 and the
+        others get 0.
         """
         if not self.is_classifier:
             return scores.reshape(len(scores), -1)
@@ -119,7 +123,9 @@ class FittedSteps:
         return outputs[:, None] if is_binary else outputs
 
     def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
-        """Return a predicted and an actual value per row, whose means agree in a calibrated model.
+        """Return a predicted and an actual value for each row.
+
+        If the model is well calibrated, the two have the same mean. They are:
 
         - Regression: the prediction and the target.
         - Two classes: the probability of the positive class, and the 0/1 label.
@@ -161,8 +167,9 @@ def _copy_for_workers(step: Any) -> Any:
         if name in vars(copied):
             setattr(copied, name, value)
     for each in walk_steps(copied):
-        # Turn off the checks for too many missing or rare values. They would raise false alarms on
-        # a single partition, or when partial dependence sets a column to a constant.
+        # Turn off the checks that compare the fractions of missing and rare values with the
+        # training data. They would raise false alarms on a single partition, or when partial
+        # dependence sets a column to a constant.
         if hasattr(each, "_schema"):
             each._schema = {n: replace(s, missing=1.0, rare=1.0) for n, s in each._schema.items()}
     if "runtime" in vars(copied):
@@ -183,9 +190,10 @@ class EvaluationData:
     """Everything that a report needs to know about the test set.
 
     - ``scored``: the targets, model outputs and weights of all rows that were not excluded.
-    - ``groups``: for each column, a table of the `SUMS` with one row per category.
+    - ``groups``: for each column, a table with one row per category. Its columns are the sums of
+      predictions, targets and so on that `SUMS` lists.
     - ``time``: the name of the first datetime column, or "" if there is none.
-    - ``times``: a table of the `SUMS` with one row per hour of that column.
+    - ``times``: a table of the same sums, with one row per hour of the ``time`` column.
     - ``sample``: a random sample of the rows, for feature importance.
     """
 
@@ -202,14 +210,16 @@ class _Part(NamedTuple):
     scored: ScoredSamples
     groups: dict[str, pd.DataFrame | None]
     times: dict[str, pd.DataFrame]
-    ranks: Array  # the random sort keys of the sampled rows
+    # Every row draws a random number, and the rows with the smallest numbers are sampled. These are
+    # the numbers of the rows in `table`.
+    ranks: Array
     table: pd.DataFrame | None
     y: NDArray[Any]
     like: Any  # the first row, as an example of the model's input type
 
 
-# `_test_part` returns this pair: its results (None if all rows were excluded), and the targets of
-# the excluded rows.
+# What `_test_part` returns for one chunk of the test set: the chunk's results (None if all its rows
+# were excluded), and the targets of the excluded rows.
 _Outcome = tuple[_Part | None, NDArray[Any]]
 
 
@@ -217,8 +227,8 @@ def run_test_pass(model: Any, X: Any, y: Any = None, sample_weight: Any = None) 
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
-    # Parties share the model's outputs but not their features, so federated data gets no sums by
-    # category and no sample of rows.
+    # In federated data, the features must stay with their parties. Only the model's outputs are
+    # collected, without any sums by category or sample of rows.
     if hasattr(opened.dataset, "owners"):
         return EvaluationData(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
@@ -287,11 +297,11 @@ def _test_part(
     y: NDArray[Any],
     weight: Array | None,
 ) -> _Outcome:
-    """Apply the model to one chunk of the test set, and collect its sums and sampled rows.
+    """Apply the model to one chunk of the test set, sum the results by category, and sample rows.
 
-    Rows whose target is missing or is an unknown class are excluded. Returns a `_Part`, or None if
-    no rows remain, and the targets of the excluded rows. ``number`` is unique to the chunk and
-    seeds its sampling.
+    Rows whose target is missing or is an unknown class are excluded. Returns a pair: the results as
+    a `_Part` (None if no rows remain), and the targets of the excluded rows. ``number`` identifies
+    the chunk, and seeds the random sampling.
     """
     y = flatten_labels(steps.last, y)
     is_missing = pd.isna(y)
@@ -304,7 +314,7 @@ def _test_part(
         weight = None if weight is None else weight[is_known]
     if not len(y):
         return None, excluded
-    # The block is given column names, because models convert an unnamed one to a dense matrix.
+    # Attach column names to the block. Without names, the model would convert it to a dense matrix.
     if type(X) is CategoricalBlock:
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
@@ -331,9 +341,9 @@ def _test_part(
             continue
         if name in chosen:
             groups[str(name)] = _sum_by_category(column, add)
-    # Each row gets a random key, and the rows with the smallest keys across all parts form a
-    # uniform sample. The seed is deliberately unusual: example data is often generated with a seed
-    # such as 0, and reusing that stream would order the rows by their first column.
+    # Each row gets a random key, and the rows with the smallest keys across all chunks form a
+    # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
+    # such as 0, and with the same seed the keys could equal the data's first column.
     ranks = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
@@ -342,7 +352,10 @@ def _test_part(
 
 
 def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
-    """Return the `SUMS` for each category of a column, or None if it has too many categories."""
+    """Sum the predictions, targets and errors by category; return None if there are too many.
+
+    The result has one row per category of ``column``, and the columns listed in `SUMS`.
+    """
     is_number = kind_of(column) == NUMBER
     if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
         return None
@@ -354,10 +367,10 @@ def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
 
 
 def _sum_by_code(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.DataFrame:
-    """Return a table of the `SUMS` with one row per group, indexed by ``names``.
+    """Sum per-row values by group, and return a table with one row per group.
 
-    ``codes`` holds each row's group index. ``terms`` has one array of per-row values for each of
-    the `SUMS`, where None counts the rows.
+    ``codes`` holds each row's group index, and ``names`` the labels of the groups. ``terms`` has
+    one array of per-row values for each column in `SUMS`. An entry of None stands for all ones.
     """
     sums = {
         name: np.bincount(codes, values, len(names))

@@ -37,15 +37,16 @@ _MAX_SHUFFLED, _MAX_EFFECTS = 50, 8
 _MIN_IMPORTANCE_FRACTION = 0.01
 # A partial dependence plot shows up to `_MAX_POINTS` grid points or `_MAX_CATEGORIES` categories.
 _MAX_POINTS, _MAX_CATEGORIES = 12, 8
-# To choose which categories to plot, `_select_strongest` tries at most `_MAX_CANDIDATES` of them,
-# and makes at most `_SCREENING_ROWS` predictions in total.
+# To choose which categories to plot, `_select_strongest` considers at most `_MAX_CANDIDATES`
+# categories, and makes at most `_SCREENING_ROWS` predictions in total.
 _MAX_CANDIDATES, _SCREENING_ROWS = 1_000, 6_000
+# Error bands come from `_N_FITS` bootstrap fits, or from `_N_DRAWS` random sets of coefficients.
 _N_FITS, _N_DRAWS = 20, 100
-# No bootstrap fit starts after `_FITS_S` seconds. With fewer than `_MIN_FITS` fits, the plots get
-# no error bands.
+# Bootstrap fitting has a time budget of `_FITS_S` seconds. If fewer than `_MIN_FITS` fits succeed
+# in that time, the plots get no error bands.
 _FITS_S, _MIN_FITS = 10.0, 5
-# A bootstrap fit may stop after two Newton steps from the fitted coefficients: such estimates have
-# about the same variance as fully converged ones (Andrews 2002).
+# A bootstrap fit that is warm-started from the model's coefficients needs only two Newton steps.
+# The resulting estimates have about the same variance as fully converged ones (Andrews 2002).
 _NEWTON_STEPS = 2
 # The unit of the SHAP values depends on the link function of the tree ensemble.
 _UNITS = {
@@ -96,7 +97,8 @@ def _compute_permutation_importance(
 ) -> list[tuple[Any, float, float]]:
     """Return (column name, mean importance, standard deviation) tuples, most important first.
 
-    Of a wide table, only the `_MAX_SHUFFLED` columns most related to the predictions are included.
+    If the table has more than `_MAX_SHUFFLED` columns, only that many are permuted: those most
+    strongly associated with the predictions.
     """
     table, y = sample.table[:_SHUFFLED_ROWS], sample.y[:_SHUFFLED_ROWS]
     if table.shape[1] > _MAX_SHUFFLED:
@@ -156,10 +158,11 @@ def _compute_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
 
 
 class _Grid(NamedTuple):
-    """The grid of one partial dependence plot, for a column or a component of a datetime column.
+    """The points at which one partial dependence curve is evaluated.
 
     ``at`` holds the grid values. ``columns[i]`` is the input column with every row set to
-    ``at[i]``. ``part`` is "hour", "weekday" or "date" for a datetime column, and "" otherwise.
+    ``at[i]``. For a datetime column, ``part`` names the component that is varied: "hour", "weekday"
+    or "date". For other columns it is "".
     """
 
     kind: str  # "number", "categorical" or "date"
@@ -170,7 +173,10 @@ class _Grid(NamedTuple):
 
 
 def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Iterator[_Grid]:
-    """Yield the grid for a column. A datetime has up to three: hour, weekday and date."""
+    """Yield the partial dependence grids for the column ``name``.
+
+    Most columns have one grid. A datetime column has up to three: hour, weekday and date.
+    """
     column = sample.table[name]
     base = column[:_EFFECT_ROWS]
     times = steps.read_times(base)
@@ -215,9 +221,9 @@ def _select_strongest(
 ) -> NDArray[np.intp]:
     """Choose the `_MAX_CATEGORIES` categories of column ``name`` to plot, and return their indices.
 
-    Category i occurs ``counts[i]`` times in ``sample.table``, for example in row ``rows[i]``.
-    Category 0 must be the most frequent, and is always chosen. The remaining places go to the
-    categories whose partial dependence is furthest from the average over all categories.
+    ``counts[i]`` is how often category i occurs in ``sample.table``, and ``rows[i]`` is one row in
+    which it occurs. Category 0 must be the most frequent, and is always chosen. The others chosen
+    are those whose partial dependence is furthest from the average over all categories.
     """
     base = sample.table[: min(_SCREENING_ROWS // len(rows), _EFFECT_ROWS)]
     table = base.take(np.tile(np.arange(len(base)), len(rows))).reset_index(drop=True)
@@ -294,12 +300,14 @@ def _compute_partial_dependence(
 def _make_replicates(
     steps: FittedSteps, sample: EvaluationSample, n_fitted: int | None
 ) -> tuple[list[tuple[Any, float]], str]:
-    """Return variants of the last step that reflect its sampling variability, and a caption.
+    """Return perturbed copies of the final estimator, from which error bands are computed.
 
-    The variants have coefficients drawn from the model's covariance matrix if that is known, and
-    are bootstrap fits otherwise. They are returned as (model, factor) pairs: the standard deviation
-    of their predictions, times ``factor``, is the standard error. The caption describes the method.
-    Both results are empty for tree models, or if too few bootstrap fits succeed.
+    If the covariance of the coefficients is known, the copies have random coefficients drawn with
+    that covariance. Otherwise they are bootstrap fits.
+
+    Returns a list of (model, factor) pairs, and a caption that describes the method. Multiplying
+    the standard deviation of the models' predictions by ``factor`` gives the standard error. The
+    list and the caption are empty for tree models, or if too few bootstrap fits succeed.
     """
     last = steps.last
     if hasattr(last, "feature_importances_"):
@@ -309,8 +317,8 @@ def _make_replicates(
     encoded, y, n_rows = steps.encode(sample.rebuild(sample.table)), sample.y, len(sample.y)
     options, factor = {}, 1.0
     if n_fitted is not None and has_fit_parameter(last, "sample_weight"):
-        # Weighting the sample up to `n_fitted` rows keeps the penalty as strong, relative to the
-        # loss, as in the original fit.
+        # Scale the sample weights so that they sum to the size of the training set. The penalty is
+        # then as strong, relative to the loss, as in the original fit.
         options = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
         factor = min(n_rows / n_fitted, 1.0) ** 0.5
     replicates: list[tuple[Any, float]] = []
@@ -339,7 +347,7 @@ def _make_replicates(
 
 
 def _copy_for_refit(last: Any) -> Any:
-    """Return a copy of a model to refit, with a warm start if it supports one, which is faster."""
+    """Return a copy of a model for refitting. To save time, it uses a warm start if it can."""
     if "warm_start" not in last.get_params(deep=False):
         return clone(last)
     return deepcopy(last).set_params(warm_start=True)
@@ -389,9 +397,9 @@ def _explain_trees(
 ) -> dict[str, Any] | None:
     """Return the SHAP section of the report, or None if there are no SHAP values to show.
 
-    For each of ``columns``, it has the SHAP values of up to `_SHAP_ROWS` rows and, for numbers and
-    times, each row's percentile rank in that column. A multiclass model is explained for the most
-    frequent class.
+    For each of ``columns``, the section holds the SHAP values of up to `_SHAP_ROWS` rows. For a
+    numeric or datetime column, it also holds the percentile rank of each row's value. A multiclass
+    model is explained for the most frequent class.
     """
     last = steps.last
     if not (hasattr(last, "shap_values") and columns):

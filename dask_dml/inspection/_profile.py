@@ -33,11 +33,11 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 
 SEVERITIES = np.array(["none", "small", "moderate", "large"], dtype=object)
-# These thresholds separate the severities for standardised mean differences and for Cohen's h
-# (Cohen 1988, where "moderate" is called "medium").
+# The effect sizes from which a difference is rated "small", "moderate" and "large". They apply to
+# standardised mean differences and to Cohen's h (Cohen 1988, where "moderate" is called "medium").
 COHEN = (0.2, 0.5, 0.8)
-# The same thresholds for the population stability index (Siddiqi 2006). It has no "small" severity,
-# so 0.1 is repeated to make that range empty.
+# The values from which a population stability index is rated "small", "moderate" and "large"
+# (Siddiqi 2006). The first two are equal because this index is never rated "small".
 STABILITY = (0.1, 0.1, 0.25)
 # This is the family-wise error rate: the probability of any false positive in a whole profile or
 # comparison.
@@ -62,8 +62,8 @@ class Profile(Printed):
     blocks : DataFrame
         The same statistics for each row block, indexed by (block number, column name).
     class_counts : DataFrame or None
-        Number of samples of each class (columns) in each row block. None unless y holds labels or
-        at most 1,000 distinct integers.
+        Number of samples of each class, with one row per row block and one column per class. It is
+        None unless y holds labels or at most 1,000 distinct integers.
     class_fractions : DataFrame or None
         Proportion of each class, overall (``"all"``) and in each row block.
     target : DataFrame or None
@@ -85,16 +85,17 @@ class Profile(Printed):
 
     Notes
     -----
-    A difference is listed if its effect size is at least 0.2 ("small" in Cohen 1988) and it is
-    significant at the 1 % level after Bonferroni correction. For a mean, the effect size is the
-    block's mean minus that of the rest, divided by the square root of their average variance. For a
-    proportion, it is Cohen's h. The rest consists of all blocks that are not outliers in the same
-    statistic, and at most half of the blocks can be outliers. The p-values are upper bounds from
-    Bernstein's inequality, which holds for any distribution.
+    ``outliers`` lists a difference if its effect size is at least 0.2 ("small" in Cohen 1988) and
+    it is significant at the 1 % level after Bonferroni correction. For a mean, the effect size is
+    the block's mean minus the mean of the rest, divided by the square root of the average of their
+    variances. For a proportion, it is Cohen's h. "The rest" means all blocks that are not outliers
+    in that statistic. At most half of the blocks can be outliers. The p-values are upper bounds
+    from Bernstein's inequality, which holds for any distribution.
 
-    Quantiles are estimated from a random sample if the data has at least 65,536 rows, or a block at
-    least 8,192. The sample does not depend on the chunking. With 99 % probability, the rank error
-    is below 0.6 % in ``columns`` (1.5 % with thousands of columns) and below 1.5 % in ``blocks``.
+    Quantiles are estimated from a random sample if the data has at least 65,536 rows. The same goes
+    for the quantiles of a block with at least 8,192 rows. The sample does not depend on the
+    chunking. With 99 % probability, the rank error is below 0.6 % in the ``columns`` table, or
+    1.5 % if the data has thousands of columns. In the ``blocks`` table it is below 1.5 %.
 
     Examples
     --------
@@ -167,7 +168,7 @@ def profile(data: Any) -> Profile:
     DataError
         If an array or DataFrame is not 2-D, is empty, is not numeric or has duplicate column names.
     IncompatibleError
-        If the dataset is joined from the stores of several parties.
+        If the dataset is federated, that is, joined from the stores of several parties.
     StoreError
         If there is no dataset at the given location.
 
@@ -219,7 +220,7 @@ def profile(data: Any) -> Profile:
 
 
 def _table(summaries: Sequence[Summary], index: pd.Index) -> pd.DataFrame:
-    """Return a table with one row for each column of each summary."""
+    """Return a table of statistics. Each summary adds one row per data column that it describes."""
     statistics, quantiles = Summary.concatenate(summaries)
     has_finite = statistics.n_finite > 0
     return pd.DataFrame(
@@ -285,16 +286,17 @@ def _detect_outliers(
 
 
 def _select_core_blocks(blocks: Sequence[ColumnStatistics]) -> NDArray[np.bool_]:
-    """For each column, select the half of the blocks whose means are closest to the median.
+    """For each column, select the half of the row blocks with the most typical means.
 
-    These blocks are assumed not to be outliers. The result is a mask of shape (blocks, columns).
+    These are the blocks whose means are closest to the median of all block means, and they are
+    assumed not to be outliers. The result is a mask of shape (blocks, columns).
     """
     is_known = np.array([own.n_finite > 0 for own in blocks])
     means = np.where(is_known, [own.mean for own in blocks], np.nan)
     means[:, ~is_known.any(axis=0)] = 0.0
     distances = np.abs(means - np.nanmedian(means, axis=0))
-    # The blocks are sorted in reverse so that, of two blocks equally far from the median, the later
-    # one is selected first. The earlier one can then be flagged as an outlier.
+    # Sorting the reversed array breaks ties in favour of the later block. So of two blocks equally
+    # far from the median, it is the earlier one that may be flagged as an outlier.
     order = len(blocks) - 1 - np.argsort(distances[::-1], axis=0, kind="stable")
     is_core: NDArray[np.bool_] = np.argsort(order, axis=0) < -(-is_known.sum(axis=0) // 2)
     return is_core
@@ -357,7 +359,8 @@ class Drift(Printed):
     - ``stability_index``, the population stability index, is "moderate" from 0.1 and "large" from
       0.25 (Siddiqi 2006).
 
-    A difference that is not significant at the 1 % level after Bonferroni correction is "none".
+    A difference that is not significant at the 1 % level after Bonferroni correction is rated
+    "none".
 
     The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
     the old data. These fractions are derived from the quantiles in the profiles, and inherit their
@@ -518,7 +521,10 @@ class Effect(NamedTuple):
     p_value: Array
 
     def severities(self, thresholds: tuple[float, ...], n_comparisons: int) -> NDArray[np.intp]:
-        """Return each effect's index in `SEVERITIES`, or 0 if not significant (Bonferroni)."""
+        """Rate each effect from 0 ("none") to 3 ("large"), as an index into `SEVERITIES`.
+
+        An effect that is not significant after Bonferroni correction is rated 0.
+        """
         severity = np.digitize(np.abs(np.nan_to_num(self.size, nan=0.0)), thresholds)
         return np.where(self.p_value * n_comparisons <= SIGNIFICANCE, severity, 0)
 
@@ -539,7 +545,7 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
 def proportion_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
     """Return Cohen's h of each column, 2 arcsin(sqrt(q)) - 2 arcsin(sqrt(p)), and its p-value.
 
-    p and q are the means of a 0/1 column, such as a one-hot category, in ``one`` and in ``other``.
+    p is the mean of a 0/1 column in ``one``, and q is the mean of the same column in ``other``.
     """
     difference, p_value = _compare_means(one, other)
     # A mean outside [0, 1] is not a proportion, and gives NaN here.
@@ -569,10 +575,10 @@ def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
 def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Array, Array]:
     """Return the difference between the means of two samples, and an upper bound on its p-value.
 
-    The bound is Bernstein's inequality (Boucheron, Lugosi & Massart 2013, section 2.8), which holds
-    for any distribution with the observed variance and maximum deviation from the mean (``reach``).
-    Student's t-test would give false positives on small samples of rare binary features or of
-    heavy-tailed data.
+    The bound is Bernstein's inequality (Boucheron, Lugosi & Massart 2013, section 2.8). It assumes
+    no particular distribution, and uses only the observed variance and the largest deviation from
+    the mean (``reach``). Student's t-test would give false positives on small samples of rare
+    binary features or of heavy-tailed data.
     """
     both = one + other
     has_values = (one.n_finite > 0) & (other.n_finite > 0)

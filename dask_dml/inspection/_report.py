@@ -22,8 +22,8 @@ from dask_dml.errors import DataError
 from dask_dml.inspection._error_analysis import analyse_test_set
 from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
 
-# A fitted model may rank its features in one of these attributes. The values are the title of the
-# report's table and the heading of its value column.
+# The attributes in which a fitted model may store a weight for each feature. Each maps to the title
+# of the report's feature table and the heading of that table's value column.
 _ATTRIBUTES = {
     "coef_": ("Largest coefficients", "coefficient"),
     "feature_importances_": ("Most important features", "importance"),
@@ -72,7 +72,8 @@ def write_report(
 
     Notes
     -----
-    The whole test set is scored in one pass, and the metrics, counts and groups cover all of it.
+    The model is applied to the whole test set in one pass. The metrics and the error analysis use
+    all of its rows.
     Feature importance and partial dependence are estimated from a random sample, whose size is
     stated in the report.
 

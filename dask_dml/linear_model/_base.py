@@ -65,8 +65,8 @@ _OTHER_SOLVERS = {
     "svd": "auto",
 }
 
-# The bound on the relative gap includes rounding errors of about this size. A smaller gap therefore
-# never triggers a convergence warning, even if it exceeds `tol`.
+# The computed bound on the relative optimality gap has rounding errors of about this size. A gap
+# below this value therefore never triggers a convergence warning, even if it exceeds `tol`.
 _ROUNDING = 1e-12
 # If the objective falls below this fraction of its initial value, the fit is suspiciously good and
 # is checked for target leakage.
@@ -100,7 +100,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     Attributes
     ----------
     owner_columns_ : dict of str to (int, int)
-        The (start, stop) range of each party's columns, if the columns are split between parties.
+        If the columns are split between parties (federated learning), the (start, stop) range of
+        each party's columns.
     gap_ : float
         Upper bound on (objective - optimum) / objective, or NaN if no bound is available.
     """
@@ -141,8 +142,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         DataError
             If the data is invalid. The message names the block and the column.
         IncompatibleError
-            If the parameters are incompatible, which is checked before any data is read, or if the
-            checkpoint belongs to a different fit.
+            If the parameters are incompatible, or if the checkpoint belongs to a different fit. The
+            parameters are checked before any data is read.
         ClusterError
             If the cluster cannot run a fit.
         FitError
@@ -283,10 +284,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return run.summarise(LinearDataSummaryQuery(kind, names, fraction, with_moments))
 
     def _choose_sample_fraction(self, source: Source) -> float:
-        """Return the fraction of rows to fit first in this process, or 0 to skip that step.
+        """Return the fraction of rows to subsample for an initial fit in this process.
 
-        The step is skipped for federated data, whose rows must stay with their parties. It is also
-        skipped for proximal methods, which draw their own subsamples.
+        Returns 0 if there should be no initial fit. That is the case for federated data, whose rows
+        must stay with their parties, and for proximal solvers, which draw their own subsamples.
         """
         if not self._starts_from_sample or self._needs_newton or source.columns.is_owned:
             return 0.0
@@ -318,11 +319,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     # -- the objective, which subclasses define ---------------------------------------------
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        """Build the optimisation problem from the data summary."""
+        """Build the optimisation problem from the statistics gathered in the first pass."""
         raise NotImplementedError
 
     def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:
-        """Return the data summary with any class weights applied, and the target encoder."""
+        """Return ``summary`` with any class weights applied, and an encoder for the target."""
         return summary, EncodeTarget(column=summary.target)
 
     def _required_solver(self, problem: Problem) -> Minimiser[Any] | None:
@@ -330,9 +331,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return None
 
     def _max_moment_features(self) -> int:
-        """Return the maximum number of features for which the data summary includes `JointMoments`.
+        """Return the most features for which the first pass should also compute `JointMoments`.
 
-        Least squares can be solved from these moments without another pass over the data.
+        These are the means and cross-products of X and y. Least squares can be solved from them
+        without another pass over the data.
         """
         return 0
 
@@ -342,10 +344,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     @property
     def _needs_newton(self) -> tuple[str, str] | None:
-        """None if any solver works; otherwise two strings for the error message.
+        """Why this estimator needs Newton's method, or None if any solver works.
 
-        They are the name of the parameter that requires Newton's method, and the reason why the
-        other solvers cannot be used.
+        The reason is a pair of strings for the error message: the name of the parameter that is
+        responsible, and what the other solvers lack.
         """
         return None
 
@@ -406,9 +408,9 @@ class SolverParameters:
     ----------
     solver : {"auto", "newton", "block-newton", "lbfgs", "gd", "sgd"}
         "auto" uses Newton's method, or L-BFGS if there are many coefficients. If the columns are
-        split between parties, it uses L-BFGS, usually preconditioned with the Hessian of each
-        party's columns ("block-newton"). Solver names from scikit-learn and dask-ml are also
-        accepted, and are mapped to one of these.
+        split between parties, it usually chooses "block-newton", and otherwise plain L-BFGS.
+        "block-newton" is L-BFGS preconditioned with the Hessian of each party's columns. Solver
+        names from scikit-learn and dask-ml are also accepted, and are mapped to one of these.
     warm_start : bool
         Whether to start from the coefficients of the previous fit. A checkpoint takes precedence.
     """
@@ -504,6 +506,10 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
 
 
 def _uncertainty(fit: tuple[SolverState, str]) -> tuple[bool, bool, float]:
-    """Sort key that puts the worst fit last: unconverged, then unknown gap, then largest gap."""
+    """Sort key that puts the worst fit last.
+
+    An unconverged fit is worst, followed by one whose optimality gap is unknown. The remaining fits
+    are ordered by their gap.
+    """
     state, _ = fit
     return state.reason != CONVERGED, bool(np.isnan(state.gap)), state.gap

@@ -31,7 +31,7 @@ from dask_dml.linear_model._solvers.proximal import ProximalNewton
 
 T = TypeVar("T")
 
-# Each fold needs its own Hessian, which takes 32 MB for this many coefficients.
+# Maximum number of coefficients. Each fold needs its own Hessian, which takes 32 MB at this size.
 _MAX_COORDINATES = 2000
 # Maximum number of penalties in an automatically generated grid.
 _MAX_PENALTIES = 10_000
@@ -67,7 +67,7 @@ class CrossValidated(LinearEstimator):
         summary: RoundResult[Any],
         passes: float = 1.0,
     ) -> tuple[list[Any], float]:
-        """Run a chain of solvers, and return each one's final state and the total passes."""
+        """Run a chain of solvers; return their final states and the number of passes over X."""
         spec = run.describe(name, type(problem.loss).__name__)
         with blaming_workers(run.executor, spec.n_columns, FitError):
             state, passes = run.train(solver, spec, summary, passes)
@@ -79,12 +79,15 @@ class CrossValidated(LinearEstimator):
 
 
 class JointlySolved(CrossValidated):
-    """Base class for estimators that share each pass among all penalties and folds."""
+    """Base class for estimators that update the models of all penalties and folds in each pass."""
 
     alpha_per_target: bool = False  # `RidgeCV` exposes this as a parameter
 
     def _formulate_grid(self, summary: DataSummary) -> tuple[list[Problem], folds.Metric, float]:
-        """Return one problem per penalty, the metric, and the tolerance for the per-fold models."""
+        """Return a problem for each candidate penalty, the scoring metric, and a tolerance.
+
+        The tolerance applies to the models fitted on the folds.
+        """
         raise NotImplementedError
 
     def _set_scores(
@@ -150,9 +153,10 @@ class JointlySolved(CrossValidated):
         return [replace(state, scores=scores) for state in states]
 
     def _middle(self, problems: Sequence[Problem]) -> Problem:
-        """Return the middle problem of the grid, whose solution initialises all the models.
+        """Return the problem for the middle penalty of the grid.
 
-        An L1 penalty is replaced with an L2 penalty to make this problem smooth.
+        Its solution is the starting point for all the models. Any L1 penalty is replaced with an L2
+        penalty, to make this problem smooth.
         """
         middle = problems[len(problems) // 2]
         if middle.n_coordinates > _MAX_COORDINATES:

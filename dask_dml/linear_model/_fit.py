@@ -1,8 +1,8 @@
 """Solves an estimator's optimisation problem, optionally starting with a random subsample.
 
-The subsample is drawn during the data summary and kept in this process. Its optimum only
-approximates the optimum of the full data, so the subsample is solved no more precisely than its
-sampling error. Hessians of the subsample then speed up the fit on all rows; see
+The subsample is copied to this process during the first pass over the data. Its optimum only
+approximates the optimum of the full data, so there is no point in solving it more precisely than
+its sampling error. Hessians computed on the subsample then speed up the fit on all rows; see
 `dask_dml.linear_model._solvers.subsampled`.
 
 References
@@ -58,7 +58,8 @@ _MIN_ROWS_PER_TERM = 25
 # than `_MIN_VALUES` entries.
 _MAX_SAMPLE_FRACTION = 1 / 7
 _MIN_VALUES = 4_000_000
-# A Hessian that takes more multiplications than this is too slow to form in this process.
+# The subsample is too slow to fit in this process if its Hessian takes more multiplications than
+# this.
 _MAX_HESSIAN_COST = 6e10
 _N_BLOCKS = 4
 _MAX_ITER = 20
@@ -78,7 +79,7 @@ def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> fl
 
 
 def is_worth_solving(problem: Problem, fraction: float) -> bool:
-    """Whether it saves time to first solve a subsample with this fraction of the rows.
+    """Whether it saves time to start by fitting a subsample with this fraction of the rows.
 
     This is always False for the squared loss, whose optimum is known after a single round.
     """
@@ -96,7 +97,7 @@ def is_worth_solving(problem: Problem, fraction: float) -> bool:
 
 @contextmanager
 def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[LocalSample | None]:
-    """Make the summary's subsample available to queries in this process.
+    """Yield a `LocalSample`, which runs queries on the subsample drawn during the first pass.
 
     Yields None if every row of the subsample has zero weight.
     """
@@ -121,7 +122,7 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
 def solve_sample(
     problem: Problem, encoder: EncodeTarget, summary: RoundResult[LinearDataSummary]
 ) -> tuple[Array, float]:
-    """Solve the problem on the summary's subsample, to within its statistical error.
+    """Solve the problem on the subsample drawn during the first pass, to within its sampling error.
 
     Returns the subsample's optimum, in the coordinates of the full-data ``problem``, and the number
     of passes over the full data used so far.

@@ -39,8 +39,8 @@ from dask_dml.linear_model._solvers.minimize import Outcome
 from dask_dml.linear_model._solvers.newton import NO_SCALE, PerspectiveNewton, SmoothingNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
 
-# When the gap cannot be bounded, L-BFGS stops based on an estimate of it. The tolerance is
-# tightened by this factor as a safety margin.
+# For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
+# estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
 _UNBOUNDED_FACTOR = 1e-3
 _CONVEX_SOLVERS = ("newton", "block-newton", "gd", "sgd")
 
@@ -55,8 +55,8 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         Strength of the penalty. Must be non-negative.
     l1_ratio : float
         The elastic-net mixing parameter. The penalty is ``l1_ratio * |coef|_1 + (1 - l1_ratio) / 2
-        * |coef|^2``, so the default of 0 gives an L2 penalty. Other values need the Hessian of all
-        features, whose size is quadratic in their number.
+        * |coef|^2``, so the default of 0 gives an L2 penalty. Other values need the full Hessian,
+        so memory use grows with the square of the number of features.
     """
 
     alpha: NotNegative = 1.0
@@ -111,7 +111,7 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         if self._has_gap_bound():
             return None
         goal = Goal.from_problem(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
-        # The objective may be non-convex, so its gap cannot be bounded.
+        # The objective may be non-convex, so its optimality gap cannot be bounded.
         return LBFGS(replace(goal, convexity=np.zeros_like(goal.convexity)))
 
     def __sklearn_tags__(self) -> Any:
@@ -226,9 +226,9 @@ class TweedieRegressor(_GeneralisedLinear):
         power between 0 and 1.
     link : {"auto", "identity", "log"}
         The link function. "auto" uses the identity for ``power <= 0`` and the logarithm otherwise.
-        If you choose the other link, or a power below 0 or above 2, the objective may be
-        non-convex. L-BFGS then finds a local optimum near the intercept-only model, and `gap_` is
-        NaN.
+        The objective may be non-convex if you choose a different link than "auto" would, or a power
+        below 0 or above 2. L-BFGS then finds a local optimum near the intercept-only model, and
+        `gap_` is NaN.
 
     Examples
     --------
@@ -390,7 +390,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
         weights, n_rows = problem.absolute_weights, problem.summary.n_rows
         mean = problem.summary.mean - problem.center
         mean = (np.append(mean, 1.0) if self.fit_intercept else mean) / problem.scale
-        # The objective uses the mean loss, so its sample weights sum to 1.
+        # The objective is the mean loss, so the total sample weight is passed as 1.0.
         return SmoothingNewton(goal, weights, float(self.quantile), 1.0, n_rows, mean)
 
 

@@ -24,18 +24,19 @@ from dask_dml.linear_model._objective.queries import Likelihood
 
 INTERCEPT = "(Intercept)"
 
-# A feature is collinear if the preceding features explain all but this fraction of its squared
-# norm.
+# A feature counts as collinear if regressing it on the preceding features leaves less than this
+# fraction of its squared norm unexplained.
 _ALIASED = 1e-9
-# This threshold replaces `_ALIASED` for a feature whose removal would change the deviance. It is
-# about the relative rounding error of the sums.
+# A lower collinearity threshold, used instead of `_ALIASED` if dropping the feature would change
+# the deviance. It is about the relative rounding error of a sum over all rows.
 _ROUNDING = 1e-14
 # A feature is constant if its variance is below this fraction of its mean square. That is a
 # standard deviation of 1e-11 times its magnitude, well above the rounding error of centring.
 _CONSTANT = 1e-22
 # Two sums over the same rows may differ by this relative amount due to rounding.
 _SUM_RTOL = 1e-9
-# Rounding the estimates is allowed to increase the deviance by at most this fraction.
+# `summary` raises an error if rounding the intercept to float64 could increase the deviance by more
+# than this fraction.
 _MAX_DEVIANCE_ERROR = 1e-4
 _STARS = ((0.001, "***"), (0.01, "**"), (0.05, "*"), (0.1, "."))
 
@@ -161,8 +162,10 @@ class LikelihoodRatio(NamedTuple):
 def compute_inference_summary(
     model: str, likelihood: Likelihood, columns: Sequence[str], classes: Any, level: float
 ) -> Summary:
-    """Build the `Summary` of the estimator named ``model`` from its likelihood sums.
+    """Build the `Summary` of a fitted model.
 
+    - ``model``: the name of the estimator.
+    - ``likelihood``: the coefficients, with the loss and Fisher information summed over all rows.
     - ``columns``: the p feature names.
     - ``classes``: the labels of a classifier, or None. With more than two classes, the coefficients
       are reported relative to the first class.
@@ -290,8 +293,8 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
         total = np.diagonal(information)[n_terms - 1 :: n_terms]
         centers = np.append(likelihood.center, 0.0)
         squared_norms += np.outer(total, centers**2).ravel()
-    # This is the fraction of the null deviance that each term would explain if it were uncorrelated
-    # with the others.
+    # For each coefficient, this is the fraction of the null deviance that its feature would explain
+    # if it were uncorrelated with the other features.
     explained = flat**2 * np.diagonal(matrix) / (likelihood.null_loss_sum or 1.0)
     kept = _select_independent(matrix, squared_norms[order], explained)
     dropped = np.setdiff1d(np.arange(size), kept)
@@ -335,13 +338,16 @@ def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[
 
 
 def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -> NDArray[np.intp]:
-    """Select the terms that are not collinear with earlier ones, by Cholesky decomposition.
+    """Return the indices of the columns that are not collinear with earlier columns.
+
+    Collinearity is detected during a Cholesky decomposition of ``matrix``.
 
     - ``matrix``: the Fisher information.
     - ``squared_norms``: the squared norm of each column before centring, used to detect constants.
-    - ``explained``: the estimated fraction of the null deviance that each term explains. A nearly
-      collinear term is kept if dropping it would change the deviance. If rounding errors make that
-      impossible, an `IncompatibleError` is raised.
+    - ``explained``: the estimated fraction of the null deviance that each column explains.
+
+    A nearly collinear column is kept if dropping it would change the deviance. If such a column is
+    collinear to within rounding error, an `IncompatibleError` is raised.
     """
     diagonal = np.where(np.diagonal(matrix) > _CONSTANT * squared_norms, np.diagonal(matrix), 0.0)
     root = np.sqrt(np.where(diagonal > 0.0, diagonal, np.inf))

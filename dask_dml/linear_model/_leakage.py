@@ -20,7 +20,7 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
     """Return the names of features that perfectly separate two classes on their own.
 
     - ``X``, shape (n, p): only the first few thousand rows are inspected.
-    - ``y``, shape (n,).
+    - ``y``, shape (n,): the class labels.
     - ``names``: the feature names. One-hot encoded features have names like "state=late".
     """
     X, y = X[:_MAX_ROWS], np.asarray(y)[:_MAX_ROWS]

@@ -52,11 +52,11 @@ from dask_dml.linear_model._solvers.proximal import (
     squared_loss_after,
 )
 
-# The data summary includes second moments for up to this many features. A larger matrix would be
-# slow to send through the client. It is computed in a training round instead, where the workers add
-# up their matrices among themselves.
+# With up to this many features, the first pass over the data also computes the features' second
+# moments. For more features, that matrix would be slow to send through the client. It is then
+# computed in a training round, where the workers add up their matrices among themselves.
 _MAX_MOMENT_FEATURES = 700
-# Memory limit for the Gram matrices, since this process holds one for every fold.
+# Cross-validation keeps one Gram matrix per fold in this process. This limits their total size.
 _MAX_GRAM_BYTES = 1_000_000_000
 
 
@@ -81,8 +81,8 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     def _max_moment_features(self) -> int:
         if self._is_warm():
-            # A warm start is already close to the optimum, and the remaining improvement would be
-            # lost in the rounding errors of the moments.
+            # Do not solve from precomputed second moments. A warm start is already close to the
+            # optimum, so the remaining improvement would be smaller than their rounding errors.
             return 0
         if self._needs_newton:
             return NARROW_TERMS - int(self.fit_intercept)
@@ -94,9 +94,9 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> Problem:
         penalty = ElasticNetPenalty(self._strength(summary), 0.0, self.positive)
-        # Without a penalty, the solution may not be unique, and solvers return the one with the
-        # smallest norm in scaled coordinates. Giving all features the same scale (`isotropic`)
-        # makes that the solution with the smallest coefficients too.
+        # Without a penalty, the solution may not be unique. Solvers work on rescaled features and
+        # return the minimum-norm solution for those. With `isotropic`, all features are rescaled by
+        # the same factor, so the original coefficients have minimum norm too.
         is_unpenalised = penalty.strength == 0.0 and penalty.is_smooth
         is_isotropic = is_unpenalised and self._method in ("auto", "newton")
         return Problem(
@@ -251,8 +251,9 @@ def _elastic_net(alpha: float, l1_ratio: float, is_positive: bool) -> ElasticNet
 class RidgeCV(JointlySolved, LinearRegressor):
     """Ridge regression whose `alpha` is chosen by cross-validation.
 
-    The fit takes three passes over the data, regardless of the number of alphas and folds: one for
-    the data summary, one for the sums of each fold, and one for the scores.
+    The fit takes three passes over the data, regardless of the number of alphas and folds. The
+    first summarises the features, the second computes the Gram matrix of each fold, and the third
+    computes the validation scores.
 
     Parameters
     ----------
@@ -321,8 +322,9 @@ class RidgeCV(JointlySolved, LinearRegressor):
         elif self.scoring != "neg_mean_squared_error":
             metric = folds.R2Score(summary.target_moments.mean)
         alphas = self._values()
-        # With alpha = 0, the minimum-norm solution requires `Problem.isotropic`. All problems must
-        # scale the features alike, so one alpha of 0 makes every problem isotropic.
+        # With alpha = 0, finding the minimum-norm solution requires that all features are rescaled
+        # by the same factor (`Problem.isotropic`). All alphas must share one scaling, so this is
+        # switched on for all of them if any alpha is 0.
         is_isotropic = bool(np.any(alphas == 0.0))
         penalties = [ElasticNetPenalty(2.0 * alpha, 0.0) for alpha in alphas]
         shared_arguments = 2.0, summary, self.fit_intercept, is_isotropic
@@ -345,9 +347,9 @@ class RidgeCV(JointlySolved, LinearRegressor):
         return super()._make_folds(source, summary)
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
-        # The objective is quadratic, so the per-fold sums have already given the solution for all
-        # rows. Another pass is needed only if the residuals are so small that rounding errors mask
-        # the gap.
+        # The objective is quadratic, so cross-validation has already produced the solution for all
+        # rows. A refit is needed only if that solution's optimality gap is above `tol`, or cannot
+        # be bounded because the residuals are as small as rounding errors.
         joint, number = state.joint, solver.whole[state.best]
         before, gap = float(joint.value[number]), float(joint.left[number])
         value = before - float(joint.decrease[number])
@@ -397,9 +399,9 @@ class RidgeCV(JointlySolved, LinearRegressor):
 class LassoCV(CrossValidated, LinearRegressor):
     """Lasso whose penalty is chosen by cross-validation.
 
-    A single pass over the data computes the sums of each fold, from which the regularisation paths
-    of all folds are solved. The penalty with the lowest mean squared error, averaged over the
-    folds, is then used to refit on all samples. See `Lasso` for the objective.
+    A single pass over the data computes the Gram matrix of each fold. The regularisation paths of
+    all folds are solved from these matrices. The model is then refitted on all samples, using the
+    penalty with the lowest mean squared error over the folds. See `Lasso` for the objective.
 
     Parameters
     ----------
@@ -492,9 +494,10 @@ class LassoCV(CrossValidated, LinearRegressor):
 class ElasticNetCV(LassoCV):
     """Elastic net whose `alpha` and `l1_ratio` are chosen by cross-validation.
 
-    A single pass over the data computes the sums of each fold, from which all the models are
-    solved. The pair with the lowest mean squared error, averaged over the folds, is then used to
-    refit on all samples. See `ElasticNet` for the objective.
+    A single pass over the data computes the Gram matrix of each fold. All candidate models are
+    solved from these matrices. The model is then refitted on all samples, using the `alpha` and
+    `l1_ratio` with the lowest mean squared error over the folds. See `ElasticNet` for the
+    objective.
 
     Parameters
     ----------
@@ -539,23 +542,26 @@ class ElasticNetCV(LassoCV):
 class PathState(State):
     """State of `PathSolver`: the penalties in decreasing order and their validation errors."""
 
-    alphas: Array  # m penalties for each of the r values of l1_ratio, shape (r, m)
+    # The m values of alpha that are tried with each of the r values of l1_ratio, shape (r, m).
+    alphas: Array
     errors: Array  # mean squared error on each validation fold, shape (r, m, n_folds)
     # Hyperparameters of the best model.
     alpha: float = 0.0
     l1_ratio: float = 0.0
-    told: ProximalNewtonState  # state of the best model's solver after its first evaluation
+    # The state of the solver that refits the best model, after it has received the gradient and
+    # Hessian of all rows at its starting point.
+    told: ProximalNewtonState
 
 
 @dataclass(frozen=True, eq=False)
 class PathSolver(Solver[PathState]):
-    """Computes the regularisation paths of all folds from the sums of a single round."""
+    """Computes the regularisation paths of all folds from a single pass over the data."""
 
-    problem: Problem  # without a penalty
+    problem: Problem  # the least-squares objective, without any penalty
     encoder: folds.FoldEncoder
     n_folds: int
     ratios: Array  # values of `l1_ratio`, shape (r,)
-    alphas: Any  # the penalties, or how many to generate
+    alphas: Any  # a list of alphas to try, or the number of alphas to generate
     eps: float  # ratio of the smallest to the largest penalty in a generated grid
     tol: float
     max_iter: int
@@ -626,13 +632,16 @@ class PathSolver(Solver[PathState]):
         is_positive = self.problem.penalty.is_positive
         penalty = _elastic_net(state.alpha, state.l1_ratio, is_positive)
         problem = replace(self.problem, penalty=penalty)
-        # The sums over all rows and features are already known, so neither subsampling nor feature
-        # screening is needed.
+        # The gradient and Hessian are already known for all rows and features, so the solver needs
+        # neither subsampling nor feature screening.
         method = ProximalNewton.from_problem(problem, self.tol, self.max_iter)
         return problem, replace(method, fractions=(1.0,), is_screened=False)
 
     def follow(self, state: PathState) -> Solver[Any]:
-        """Return the solver that refits the best model, unless its first evaluation converged."""
+        """Return the solver that refits the best model on all rows.
+
+        If that model has already converged, the returned solver makes no further passes.
+        """
         if state.told.reason:
             return KnownMinimum(state.told)
         return Minimisation(*self.make_best_problem(state), state.told.trial)

@@ -53,7 +53,7 @@ class LogisticClassifier(LinearClassifier):
     """Base class for `LogisticRegression` and `LogisticRegressionCV`."""
 
     def _problem(self, C: float, l1_ratio: float, summary: DataSummary) -> Problem:
-        """Build the problem for one penalty; `summary` already includes the class weights."""
+        """Build the objective for one penalty. `summary` must already include the class weights."""
         loss, factor = make_log_loss(len(summary.classes)), float(C)
         penalty = ElasticNetPenalty(1.0 - l1_ratio, l1_ratio)
         if factor == np.inf:
@@ -175,13 +175,13 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
 
 
 def _is_default_grid(penalties: Any) -> bool:
-    """Whether `Cs` or `alphas` was left at the default, ours or that of scikit-learn 1.10."""
+    """Whether `Cs` or `alphas` has its default value, in this package or in scikit-learn 1.10."""
     return is_unset(penalties) or (isinstance(penalties, Integral) and int(penalties) == 10)
 
 
-# The objective has a relative sampling error of about n_coefficients / n_samples. The default
-# tolerance of the per-fold models is this fraction of that error, which is too small to have much
-# effect on which penalty wins.
+# The objective has a relative sampling error of about n_coefficients / n_samples. By default, the
+# per-fold models are solved to this fraction of that error. An inaccuracy this small has little
+# effect on which penalty is selected.
 _PATH_TOL_FACTOR = 3e-3
 
 # Values of `scoring` that mean accuracy; "warn" is scikit-learn's default.
@@ -356,8 +356,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         best = state.best if self.refit else state.scores.argmax(axis=1)
         C_index, ratio_index = np.divmod(best, shape[2])
         alpha, C = np.mean(self.alphas_[C_index]), np.mean(self.Cs_[C_index])
-        # As in scikit-learn, keep the average of C if `Cs` was given, and otherwise the average of
-        # alpha. The other value becomes its reciprocal.
+        # With refit=False, the best values of the folds are averaged. As in scikit-learn, C is
+        # averaged if `Cs` was given, and alpha otherwise. The other is set to the reciprocal.
         if not self.refit:
             by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
             alpha, C = (alpha, _reciprocal(alpha)) if by_alpha else (_reciprocal(C), C)

@@ -1,8 +1,9 @@
 """Hyperparameter search over the penalties of a linear model, sharing passes over the data.
 
-Each split's test set becomes one fold, and each training set is a union of folds. One pass that
-sums each fold separately therefore gives the sums of every training set. Every model has the same
-objective as a separate fit to its training set. See `_solvers.cv_newton` for the solver.
+Each split's test set becomes one fold, and each training set is a union of folds. One pass sums the
+loss and its derivatives over each fold separately. Adding up folds then gives these sums for every
+training set. Every model has the same objective as if it were fitted separately on its training
+set. See `_solvers.cv_newton` for the solver.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import JointNewton, TrainingSet
 from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 
-# Candidates can share passes if they differ only in these parameters.
+# Candidate models can be fitted together, sharing each pass over the data, if they differ only in
+# these parameters.
 _PENALTIES: dict[type, tuple[str, ...]] = {
     LogisticRegression: ("C", "alpha", "l1_ratio"),
     Ridge: ("alpha",),
@@ -44,8 +46,9 @@ _PENALTIES: dict[type, tuple[str, ...]] = {
 # The number of coefficients is limited because a Hessian is stored for every training set and
 # penalty.
 _MAX_COORDINATES = 2000
-# A subset's sums are centred on the mean of all rows. They are too imprecise to use if the subset's
-# standard deviation is below this fraction of the distance between its own mean and that mean.
+# Sums over a subset of the rows are centred on the overall mean, not on the subset's own mean. They
+# lose too much precision if the subset's standard deviation is below this fraction of the distance
+# between the two means.
 _MIN_VARIATION = 1e-3
 # Dividing a feature by a standard deviation larger than this can round distinct values to the same
 # number, so the feature may wrongly appear constant in a training set.
@@ -65,13 +68,16 @@ Split = tuple[NDArray[np.intp], NDArray[np.intp]]  # row indices of the training
 
 
 def get_penalty_parameters(model: Any) -> tuple[str, ...]:
-    """Return the parameters that may vary in a shared-pass search, or () if it is unsupported."""
+    """Return the parameters in which candidates may differ and still be fitted together.
+
+    The result is empty if `search_penalties` does not support this model.
+    """
     names = _PENALTIES.get(type(model), ())
     if not names or model.warm_start or getattr(model, "positive", False):
         return ()
-    # Unpenalised models are excluded to prevent leakage. A coefficient that the training set does
-    # not determine would keep its value from the shared initial point, which was fitted on data
-    # that includes the test set.
+    # Unpenalised models are excluded to prevent leakage. All candidates start from coefficients
+    # that were fitted on data that includes the test set. Without a penalty, any coefficient that
+    # the training set does not determine would keep that initial value.
     is_penalised = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
     if not is_penalised or getattr(model, "penalty", "l2") is None:
         return ()
@@ -83,8 +89,8 @@ def _make_folds(
 ) -> tuple[NDArray[np.intp], list[tuple[int, ...]]]:
     """Return each row's fold and, for each split, the folds that make up its training set.
 
-    A row's fold is the index of the split that tests it. Two extra folds come last: one for rows
-    that are only used for training, and one for rows that are never used.
+    A row belongs to fold k if it is in the test set of split k. Two extra folds come last: one for
+    rows that are only used for training, and one for rows that are never used.
     """
     n_splits, trained = len(splits), []
     fold_of_row = np.full(n_rows, n_splits + 1)
@@ -133,7 +139,8 @@ def search_penalties(
     Returns, for each split, the scores of all the models. Raises IncompatibleError if the models
     cannot share passes and must be fitted separately.
 
-    - ``models``: unfitted estimators that differ only in their `get_penalty_parameters`.
+    - ``models``: unfitted estimators that differ only in the parameters that
+      `get_penalty_parameters` returns.
     - ``rows``: X, y and the sample weights.
     - ``metric``: a key of `SUMMED_SCORES`, or None for any other scorer.
     - ``score``: the scorer to use if the metric cannot be computed from sums. It is called as
@@ -183,8 +190,8 @@ def search_penalties(
         training_sets = []
         for each, (weighted, _), factor in zip(sets, encoded, scales, strict=True):
             pairs = zip(problems, [model._formulate(weighted) for model in models], strict=True)
-            # Keep the centring and scaling of the shared problems, but use this training set's loss
-            # multiplier and penalty.
+            # All training sets must centre and scale the features alike. So copy the common
+            # problems, and replace only the loss multiplier and penalty with this training set's.
             adapted = [replace(a, multiplier=b.multiplier, penalty=b.penalty) for a, b in pairs]
             training_sets.append(TrainingSet(each, adapted, factor))
         middle = problems[len(problems) // 2]
@@ -218,7 +225,10 @@ def search_penalties(
 
 
 def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> bool:
-    """Whether sums over a test set with these targets reproduce scikit-learn's score."""
+    """Whether `metric`, computed from sums over rows, would match scikit-learn's score.
+
+    `y` holds the targets of one test set.
+    """
     if metric == "neg_log_loss":  # scikit-learn raises an error if a class is missing
         return len(np.unique(y)) == len(summary.classes)
     if metric in ("r2", "score") and not len(summary.classes):

@@ -63,7 +63,7 @@ class FittedLinearModel(Estimator):
         return as_predictions(self._map_raw_predictions(X, *self._prediction()), self)
 
     def _prediction(self) -> tuple[Finish, Any]:
-        """Return the function that converts raw predictions to predictions, and its dtype."""
+        """Return a function that converts raw predictions to predictions, and its output dtype."""
         return (squeeze_outputs if np.ndim(self.coef_) == 1 else np.asarray), np.float64
 
     def _map_raw_predictions(self, X: Any, finish: Finish, dtype: Any) -> Any:
@@ -149,7 +149,7 @@ class FittedLinearModel(Estimator):
         return X, y, weight
 
     def _compute_score(self, X: Any, score: da.Array) -> float:
-        """Compute a lazy score, on the workers of the target's party if the data is federated."""
+        """Compute a lazy score. For federated data, this runs at the party that holds y."""
         if isinstance(X, OwnedDataset):
             score = self._runtime().site(X.owners).pin(X.target_party.name, score)
         return float(run([score], is_local=False)[0])
@@ -222,7 +222,7 @@ def _predict_rows(
 
 def _compute_raw_predictions(X: Any, coef: Array, names: Sequence[str]) -> Array:
     """Compute ``X @ coef.T`` for all or some features; `names` is used in error messages."""
-    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports them
+    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
         raw_prediction = np.asarray(X @ coef.T, dtype=np.float64)
     check_finite(raw_prediction, X, names)
     return raw_prediction
@@ -233,7 +233,7 @@ def _add_contributions(
 ) -> NDArray[Any]:
     """Sum the partial raw predictions from left to right, add the intercept, and apply `finish`."""
     total = contributions[0]
-    with np.errstate(over="ignore"):  # `check_finite` reports it
+    with np.errstate(over="ignore"):  # `check_finite` reports any overflow
         for added in (*contributions[1:], intercept):
             total = total + added
     check_finite(total)
@@ -246,7 +246,10 @@ def _join_contributions(
     dtype: Any,
     across: Sequence[int],
 ) -> da.Array:
-    """Lazily combine the column blocks' raw predictions into an output of shape (n, *across)."""
+    """Lazily combine the partial raw predictions of all column blocks, using `add`.
+
+    The result has shape ``(n_samples, *across)``.
+    """
     name = f"predicted-{tokenize([part.name for part in contributions], add)}"
     # The tasks are built explicitly because Dask would fuse a blockwise operation with the tasks
     # for all column blocks, which would move their columns to a single worker.

@@ -34,15 +34,15 @@ from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 from dask_dml.linear_model._solvers.local_sgd import DescentProgress, LocalDescent
 
 # If the blocks' target distributions differ by more than this (see `DataSummary.heterogeneity`),
-# their parameters are averaged every `_FEW_STEPS` steps. With more steps the blocks would drift
-# apart, and their average would be worse than any one of them.
+# the blocks' models are averaged every `_FEW_STEPS` SGD steps. With more steps in between, the
+# models would drift apart, and their average would be worse than any one of them.
 _MAX_HETEROGENEITY = 0.2
 _FEW_STEPS = 20
 # The learning rate is reported as too high if the objective exceeds that of an all-zero model by
 # this factor.
 _DIVERGENCE_FACTOR = 2.0
-# With early stopping, the validation loss is checked against this factor instead. It is larger
-# because overfitting also increases the validation loss.
+# With early stopping, the loss is measured on the validation set, and this factor replaces
+# `_DIVERGENCE_FACTOR`. It is larger because overfitting also increases the validation loss.
 _VALIDATION_DIVERGENCE_FACTOR = 100.0
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
@@ -244,7 +244,10 @@ class _StochasticDescent(LinearEstimator):
     def _report_divergence(
         self, run: Run, summary: DataSummary, rule: StepRule, objectives: Array
     ) -> None:
-        """Record a `TOO_FAR` fault if the final objective is far worse than an all-zero model's."""
+        """Record that the learning rate was too high (a `TOO_FAR` fault) if the fit diverged.
+
+        The fit has diverged if its final objective is far worse than that of an all-zero model.
+        """
         is_class = len(summary.classes) > 0  # classifiers use the targets -1 and 1
         size = (
             1.0 if is_class else math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
@@ -304,11 +307,12 @@ class _StochasticDescent(LinearEstimator):
             absolute=strength * ratio,
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
-            # A cap of 0 stops the kernel from raising the learning rate, which would make blocks
-            # with different target distributions drift apart.
+            # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
+            # If the blocks have different target distributions, a higher rate would make their
+            # models drift apart, so a value of 0 disables this.
             safe_eta=0.0 if _is_heterogeneous(summary) else 1.0 / (1.0 + float(square.sum())),
-            # Features with a non-zero mean are correlated with the intercept, which reduces the
-            # curvature.
+            # This is a rough estimate of the objective's curvature. The estimate is lower for
+            # features with a non-zero mean, because they are correlated with the intercept.
             curvature=strength + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
             power=float(self.power_t),
             momentum=float(self.momentum),
@@ -359,7 +363,7 @@ class _StochasticDescent(LinearEstimator):
             )
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
-        """Return `StepRequest.class_weight` and the encoder of the targets."""
+        """Return the class weights (see `StepRequest.class_weight`) and the target encoder."""
         return np.ones((1, 2)), EncodeTarget()
 
 

@@ -1,4 +1,4 @@
-"""Examples for the wrappers of scikit-learn's metrics, whose own examples do not use Dask."""
+"""Docstring examples with Dask arrays, for the metrics that wrap scikit-learn's functions."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 def with_example(wrapper: F, inputs: dict[str, Any], call: str, output: str) -> F:
     """Replace the example in a wrapper's docstring.
 
-    ``inputs`` are the values of the example's dask arrays, by name. In the statement ``call``,
-    ``{}`` stands for the function's name.
+    ``inputs`` maps variable names to values; the example creates a dask array for each. ``call`` is
+    the example's last statement, with ``{}`` in place of the function's name. ``output`` is what
+    that statement prints.
     """
     name = wrapper.__name__
     module = "dask_dml.metrics" + ".pairwise" * wrapper.__module__.endswith("pairwise")

@@ -60,8 +60,9 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
 class ScoredSamples(NamedTuple):
     """The true targets, the model's outputs and the optional sample weights of a test set.
 
-    ``scores`` holds a classifier's scores or a regressor's predictions. ``predicted_labels`` is the
-    result of a classifier's `predict`, or None if that is always the class with the highest score.
+    ``scores`` holds the result of `compute_scores`, such as a classifier's log-odds or a
+    regressor's predictions. ``predicted_labels`` is the result of a classifier's `predict`. It is
+    None if `predict` always returns the class with the highest score.
     """
 
     y: NDArray[Any]
@@ -76,8 +77,9 @@ def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> 
     See `evaluate` for the arguments.
     """
     rows = open_rows(X, y, sample_weight)
-    # Parties that split the data by columns already share scores and labels, so only rows joined
-    # from several parties (`JoinedRows`) are checked.
+    # In federated learning, evaluation must not take private rows away from their parties. This
+    # only matters if the data is split by rows (`JoinedRows`). Parties that split it by columns
+    # already share their predictions and labels.
     if isinstance(rows.dataset, JoinedRows):
         rows.refuse_pinned("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
@@ -119,7 +121,7 @@ def compute_scores(model: Any, X: Any) -> Any:
 
 
 def predict_labels(model: Any, X: Any) -> Any:
-    """Return ``model.predict(X)`` for a classifier whose labels may not follow from its scores.
+    """Return a classifier's predicted labels, if they cannot be derived from its decision scores.
 
     Returns None for a regressor, and for a classifier known to predict the top-scoring class.
     """

@@ -38,7 +38,7 @@ def require_matplotlib() -> None:
 def plot_history(
     history: pd.DataFrame, faults: pd.DataFrame | None = None, ax: Axes | None = None
 ) -> Axes:
-    """Plot the objective against the round, and mark the rounds in which workers left or joined.
+    """Plot the objective in each training round, and mark where workers left or joined.
 
     Rounds that ran on a subsample are drawn as a separate line, because their objective is only an
     estimate.
@@ -48,7 +48,7 @@ def plot_history(
     history : DataFrame
         The `history_` of a fitted estimator.
     faults : DataFrame, optional
-        Its `faults_`.
+        The `faults_` of the same estimator.
     ax : matplotlib Axes, optional
         Where to draw. By default, a new figure is created.
 
@@ -310,7 +310,7 @@ def _axes(ax: Axes | None) -> Axes:
 
 
 def _plot_unit_square(ax: Axes | None, diagonal: str, **labels: str) -> Axes:
-    """Set up square axes from 0 to 1, with a dotted diagonal that is labelled ``diagonal``."""
+    """Set up square axes from 0 to 1 with a dotted diagonal; ``diagonal`` is its legend label."""
     ax = _axes(ax)
     ax.plot([0, 1], [0, 1], color=MUTED, linewidth=1, linestyle=":", label=diagonal)
     ax.set(xlim=(-0.01, 1.01), ylim=(-0.01, 1.01), aspect="equal", **labels)

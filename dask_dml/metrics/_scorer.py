@@ -36,7 +36,7 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(metric)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
         given = signature.bind(*args, **kwargs)
-        # The metric becomes a single task, which a worker runs later.
+        # With compute=False, the whole metric becomes one lazy Dask task.
         if not compute:
             is_raw = given.arguments.get("multioutput") == "raw_values"
             shape = given.arguments["y_true"].shape[1:] if is_raw else ()
@@ -50,7 +50,7 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
 
 @accepts_dask_ml_arguments
 def get_scorer(scoring: Any) -> Any:
-    """Return the scikit-learn scorer with a name such as "accuracy", extended to lazy data.
+    """Look up a scikit-learn scorer by name, such as "accuracy", and make it accept lazy data.
 
     A scorer takes a fitted estimator, X and y, and returns a score. Higher is better.
 
@@ -87,8 +87,8 @@ def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) ->
 def is_standard_scorer(scorer: Any) -> bool:
     """Return whether a scorer calls the estimator's `score`, or uses only built-in metrics.
 
-    The metrics of scikit-learn and of this package depend only on the values of the targets,
-    predictions and weights, not on their container types.
+    Such scorers give the same result for any container type, because the metrics of scikit-learn
+    and of this package depend only on the values of the targets, predictions and weights.
     """
     if scorers := get_scorers(scorer):
         return all(map(is_standard_scorer, scorers.values()))

@@ -8,7 +8,7 @@ import sklearn.metrics
 from dask_dml.metrics._docstrings import with_example
 from dask_dml.metrics._scorer import accept_lazy_inputs, get_scorer
 
-# The inputs of the examples.
+# Input data for the docstring examples of the metrics below.
 _LABELS = {"y_true": [0, 1, 1, 0], "y_pred": [0, 1, 0, 0]}
 _PROBABILITIES = {"y_true": [0, 1, 1, 0], "y_pred": [0.1, 0.8, 0.3, 0.4]}
 _AMOUNTS = {"y_true": [1.0, 2.0, 4.0, 8.0], "y_pred": [1.0, 3.0, 4.0, 6.0]}

@@ -42,8 +42,8 @@ _SAMPLE_ROWS = 10_000
 # These metrics need the (co)variances of the whole dataset, which cannot be computed from one
 # block. The dict maps each metric to the argument in which the user must pass its (co)variances.
 _VARIANCE_ARGUMENTS = {"seuclidean": "V", "mahalanobis": "VI"}
-# These scikit-learn arguments only save time. They are dropped for lazy data, and each block
-# computes its own norms.
+# scikit-learn accepts these precomputed norms only as a speed-up. For lazy data they are ignored,
+# and each block computes its own norms.
 _PRECOMPUTED_NORMS = ("X_norm_squared", "Y_norm_squared")
 
 

@@ -1,4 +1,4 @@
-"""Caches for searches: lazy data that is read once for all fits, and checkpointed fit results."""
+"""Caching for hyperparameter searches: of the input data, and of the results of finished fits."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _KIND = {"kind": "result", "version": __version__}
 
 @contextmanager
 def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
-    """Read lazy X and the arrays aligned with it once, and yield cached versions of the same types.
+    """Read X and the ``aligned`` arrays (such as y) once; yield cached copies of the same types.
 
     The data is cached on the workers of the current cluster, or in this process if there is none.
     It is held in memory if it fits, and in temporary files otherwise.
@@ -102,10 +102,10 @@ def _to_parts(values: Any) -> NDArray[Any]:
 
 
 def _is_shuffled(graph: Mapping[Any, Any], grids: Sequence[NDArray[Any]]) -> bool:
-    """Return whether one partition needs much of the task graph, as it does after a shuffle.
+    """Return whether computing one partition takes a large part of the graph, as after a shuffle.
 
-    A single worker could not recompute such a partition on its own. ``grids`` holds the delayed
-    chunks or partitions of each input, and only the first of each input is checked.
+    A single worker could not recompute such a partition on its own. ``grids`` holds one array of
+    delayed chunks or partitions per input. Only the first element of each array is checked.
     """
     parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
     max_tasks = len(graph) / _FEW_PARTS
@@ -131,7 +131,7 @@ def _measure_nbytes(part: Any, n_parts: int) -> int:
 
 
 def _assemble(like: Any, parts: NDArray[Any]) -> Any:
-    """Join cached chunks or partitions into a dask array or DataFrame structured as ``like``."""
+    """Join cached chunks or partitions into a dask collection with the same layout as ``like``."""
     if is_dask_frame(like):
         import dask.dataframe as dd
 
@@ -223,14 +223,17 @@ def _read(path: Path) -> Any:
 
 
 class ResultStore:
-    """The results of finished fits on the given data, stored at the location of a `Checkpoint`."""
+    """Saves and loads the results of a search's finished fits, so that the search can resume.
+
+    Each result is stored in the checkpoint's location, under a hash of the data and the fit.
+    """
 
     def __init__(self, checkpoint: Checkpoint | str | Path, *data: Any) -> None:
         settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
         self._location = resolve_location(settings.store, settings.storage_options)
         dataset = open_rows(data[0]).dataset
-        # The parties may not allow this process to read their data, so the dataset is identified by
-        # its URL and feature names rather than by a hash of its contents.
+        # This process may not be allowed to read a federated dataset. Such a dataset is therefore
+        # identified by its URL and feature names, rather than by a hash of its contents.
         if hasattr(dataset, "owners"):
             data = dataset.url, dataset.feature_names, *data[1:]
         elif dataset is not None:

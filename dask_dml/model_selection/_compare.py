@@ -65,7 +65,8 @@ def compare_models(
         - ``fit_s``: the median fit time in seconds.
 
         Use ``log_loss_behind_se`` to judge whether a model is significantly worse than the best.
-        It is usually smaller than ``log_loss_se``, because a hard fold is hard for both models.
+        It is usually smaller than ``log_loss_se``, because both models are scored on the same
+        folds, so the variation in difficulty between folds cancels out.
         Plot the table with `dask_dml.metrics.plot_comparison`.
 
     Raises
@@ -159,7 +160,8 @@ def _compare(
 def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
     """Drop test samples whose class is not in the training set, as their loss is undefined."""
     known = [is_known_class(pd.unique(labels[train]), labels[test]) for train, test in splits]
-    # A test set with only unknown classes is kept whole, so that `evaluate` raises a clear error.
+    # If a test set has only unknown classes, keep all its samples. `evaluate` then raises a clear
+    # error about them.
     known = [mask if mask.any() else ~mask for mask in known]
     dropped = np.concatenate(
         [labels[test[~mask]] for (_, test), mask in zip(splits, known, strict=True)]
@@ -212,7 +214,7 @@ def _fit_and_evaluate(
 
 
 def _summarise(folds: pd.DataFrame, splits: list[Any], main_metric: str) -> pd.DataFrame:
-    """Build the result table of `compare_models` from ``folds``, a row per model and fold.
+    """Build the result table of `compare_models`; ``folds`` has one row per model and fold.
 
     Each model gets the mean and standard error of every metric and of ``<main_metric>_behind``
     (its difference from the best model), and its median fit time. ``folds`` is modified in place:

@@ -7,8 +7,8 @@ runs any, which allows two optimisations:
 - Other candidates that differ only in the last step of a pipeline reuse the output of the preceding
   transformers.
 
-Both apply only to steps and scorers known to give the same results as separate fits. All others,
-including subclasses of known ones, are fitted and scored by scikit-learn's own code.
+Both optimisations apply only to pipeline steps and scorers for which the results are known to be
+unchanged. All others, including subclasses of known ones, go through scikit-learn's own code.
 """
 
 from __future__ import annotations
@@ -132,7 +132,8 @@ class _Fit:
     def may_share(self) -> bool:
         """Whether this fit may be run jointly with other fits, or reuse their transformed data.
 
-        The main conditions are a standard scorer, and that the fitted model need not be returned.
+        This mainly requires a built-in scorer, and that the caller does not ask for the fitted
+        model.
         """
         options = self.options
         is_routed = get_config()["enable_metadata_routing"] and self.last_step
@@ -153,9 +154,10 @@ class _Fit:
         return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
 
     def split_parameters(self, *names: str) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return two dicts: the last step's parameters, without their prefix, and all others.
+        """Split the candidate's parameters into those of the pipeline's last step and the rest.
 
-        If ``names`` are given, the first dict is limited to those names.
+        The first dict has the step's prefix removed from its keys. If ``names`` are given, it holds
+        only those parameters, and the step's other parameters go into the second dict.
         """
         own = {
             name.removeprefix(self.last_step): value
@@ -207,7 +209,8 @@ class SharedPasses(ParallelBackendBase):
     """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
 
     uses_threads = supports_sharedmem = True
-    # Zero means that n_jobs was not set, so `_fallback_backend` applies its own default.
+    # Zero marks an unset n_jobs. The joblib backend that runs the separate fits then applies its
+    # own default.
     default_n_jobs = 0
 
     def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
@@ -253,7 +256,11 @@ class SharedPasses(ParallelBackendBase):
         return results
 
     def _run(self, jobs: list[_Job]) -> None:
-        """Run the joint fits, then the fits that share transformed data, and then the rest."""
+        """Run the jobs, sharing as much work between them as possible.
+
+        Linear models that can be fitted jointly go first, then candidates that can reuse the same
+        transformed data. The remaining fits run separately.
+        """
         fits = {job: fit for job in jobs if (fit := job.fit) is not None}
         if self._store is not None:
             for job, fit in fits.items():
@@ -334,7 +341,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     splits = {_split_key(fit): fit.split for fit in fits}
     fit_params, weight_name = options["fit_params"] or {}, f"{first.last_step}sample_weight"
     is_scaled = [type(step) for _, step in steps] == [preprocessing.StandardScaler]
-    # The estimator's own `fit` and `score` use a dataset's weights, unless others are given.
+    # If X is a dataset with sample weights, the estimator's `fit` and `score` use them by default.
     own_weight = getattr(open_rows(first.X).dataset, "sample_weight", None)
     weight = own_weight if fit_params.get(weight_name) is None else fit_params[weight_name]
     score_weight = (options["score_params"] or {}).get("sample_weight")
@@ -342,7 +349,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
         score_weight = own_weight
     if (
         options["return_train_score"]
-        or hasattr(first.X, "owners")  # the parties do not share their targets
+        or hasattr(first.X, "owners")  # in a federated dataset, the targets are private
         or not {*fit_params} <= {weight_name}
         or not {*(options["score_params"] or {})} <= {"sample_weight"}
         or (score_weight is not None and score_weight is not weight)
@@ -379,7 +386,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
 
 
 def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | None:
-    """Run the transformers once, and return fits of only the last step on their output.
+    """Run a pipeline's transformers once, and return new fits that train only its last step.
 
     The given fits must have the same split and the same transformer parameters. The transformers
     are fitted on the training set, and their output is cached until ``stack`` closes. Returns None
@@ -443,7 +450,7 @@ def _split_key(fit: _Fit) -> tuple[int, int]:
 
 
 def _summed_metric(scorer: Any) -> str | None:
-    """Return the scorer's name if its score can be summed over rows, and otherwise None.
+    """Return the scorer's name if it can be computed from sums over rows, and otherwise None.
 
     The name is "score" for a scorer that calls the estimator's own `score` method.
     """

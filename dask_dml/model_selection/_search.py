@@ -65,8 +65,8 @@ def _open_data(
 ) -> Iterator[tuple[Any, Any, dict[str, Any]]]:
     """Yield X, y and the fit ``params`` in a form that the estimator and all candidates accept.
 
-    Lazy data is read only once. It is cached and stays lazy if they all accept lazy data, and is
-    loaded into memory otherwise.
+    Lazy data is read only once. If the estimator and all candidates accept lazy data, it is cached
+    and stays lazy. Otherwise it is loaded into memory.
     """
     X, y, *metadata = (
         v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
@@ -104,7 +104,7 @@ def _delegate_to_best_estimator(name: str) -> Any:
     def is_available(self: _Search) -> bool:
         try:
             return bool(getattr(super(_Search, self), name))
-        except AttributeError as error:  # the cause has the reason, such as refit=False
+        except AttributeError as error:  # `__cause__` says why, for example refit=False
             raise error.__cause__ or error from None
 
     return available_if(is_available)(method)
@@ -169,8 +169,8 @@ class _Search:
             with config:
                 super().fit(X, y, **params)  # type: ignore[misc]
         except ValueError:
-            # If all fits failed, scikit-learn raises a long summary that buries the advice in our
-            # estimator's error message. Rerun one failed fit to raise that original error instead.
+            # If all fits failed, scikit-learn raises a long summary in which our estimator's
+            # message is hard to find. Rerun one failed fit to raise that original error instead.
             if backend.failed is not None and takes_lazy_data(self.estimator):
                 backend.failed.raise_error()
             raise
@@ -206,10 +206,11 @@ class GridSearchCV(_SearchParameters, _Search, sklearn.model_selection.GridSearc
     there is none, in this process. Data that would fill more than a quarter of the memory is cached
     in temporary files.
 
-    This package's `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet`, alone or as the last
-    step of a pipeline, are fitted jointly if the candidates differ in ``C``, ``alpha`` or
-    ``l1_ratio``: all candidates and folds share the same passes over the data. The scores match
-    those of separate fits to within `tol`. With `return_train_score`, they are fitted one by one.
+    Candidates that differ only in ``C``, ``alpha`` or ``l1_ratio`` are fitted jointly: all of them
+    and all folds share the same passes over the data. This applies to this package's
+    `LogisticRegression`, `Ridge`, `Lasso` and `ElasticNet`, alone or as the last step of a
+    pipeline. The scores match those of separate fits to within `tol`. With `return_train_score`,
+    the candidates are fitted one by one.
 
     The transformers of a pipeline are fitted on the training set of each fold. Candidates that
     differ only in the last step share the fitted transformers, if these are scalers, imputers,
@@ -271,8 +272,8 @@ class HalvingRandomSearchCV(
 ):
     """Randomized search with successive halving, like scikit-learn's `HalvingRandomSearchCV`.
 
-    All candidates are first trained on a few samples, and the best ones on more and more. See
-    `GridSearchCV` for how lazy data is read and cached.
+    All candidates are first trained on a few samples. The best ones are then retrained on more and
+    more samples. See `GridSearchCV` for how lazy data is read and cached.
 
     Examples
     --------
@@ -320,7 +321,8 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
     parameters : dict or list of dicts
         Lists of values, or distributions, as in `RandomizedSearchCV`.
     max_iter : int
-        The last step trains on up to `max_iter` times as many samples as the first step.
+        The largest ratio between the numbers of training samples in the last and the first step of
+        successive halving.
     aggressiveness : float
         Halving factor: each step keeps ``1 / aggressiveness`` of the candidates, and trains them on
         ``aggressiveness`` times as many samples.
@@ -471,7 +473,8 @@ def _open_arguments(
     estimator: Any, X: Any, y: Any, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Open the data with `_open_data`, and yield all arguments for scikit-learn's function."""
-    # `groups` is opened along with the fit parameters, under the key "", which no parameter uses.
+    # `groups` must be cached or loaded like the fit parameters, so add it to them. The key "" is
+    # used because it cannot clash with a parameter name.
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):
         data = {"X": features, "y": target, "groups": params.pop(""), "params": params}

@@ -2,8 +2,8 @@
 
 `train_test_split` works in one of two ways:
 
-- Dask DataFrames are split lazily, one partition at a time. At most the time column, the group
-  column or (for ``shuffle=False``) the partition lengths are read in advance.
+- Dask DataFrames are split lazily, one partition at a time. Only what the split needs is read in
+  advance: the time column, the group column, or the partition lengths if ``shuffle=False``.
 - For other data, or if a size is given as a number of rows, scikit-learn splits the row indices.
 """
 
@@ -128,7 +128,8 @@ def train_test_split(
         return _split_frames(opened, rule, key, _resolve_fractions(test_size, train_size), seed)
     warn_of_order(*opened, key)
     sizes = {"test_size": test_size, "train_size": train_size}
-    # Predictions for a dask array are arrays, so a Series target is converted to match them.
+    # If X is a dask array, its predictions will be arrays too. Convert any dask Series, such as y,
+    # to an array so that it can be compared with them.
     if any(isinstance(array, da.Array) for array in opened):
         opened = [_as_array(array) for array in opened]
     known = iter(with_known_chunks(*(array for array in opened if isinstance(array, da.Array))))
@@ -155,7 +156,10 @@ def train_test_split(
 
 
 def _open(data: Any) -> Any:
-    """Open one input of `train_test_split`. A dask DataFrame is always returned unchanged."""
+    """Convert one input of `train_test_split`, such as a path, to an array or a DataFrame.
+
+    A dask DataFrame is always returned unchanged.
+    """
     if is_dask_frame(data):
         return data
     opened = open_rows(data, argument="arrays", reads_files=True).X
@@ -215,7 +219,7 @@ def _group_by_chunk(rows: NDArray[np.intp], ends: NDArray[Any]) -> tuple[Any, li
 
 
 def _get_column(first: Any, column: Any, argument: str) -> Any:
-    """Look up a column name in the first input. An array of values is passed through."""
+    """Return the column named ``column`` of the first input, or ``column`` if it is an array."""
     if not isinstance(column, str):
         return None if column is None else unwrap_array(column, argument)
     if column in getattr(first, "columns", ()):
@@ -242,7 +246,7 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
 
 
 def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
-    """Return a function that maps a time column to sortable values, and this column's values."""
+    """Return a function that converts times to sortable values, and its result for ``column``."""
     known = column.dropna()
     if known.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
@@ -259,9 +263,10 @@ def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
 
 
 def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
-    """Select ``rows`` from ``array``, which is the opened form of the user's input ``given``.
+    """Select ``rows`` from one input of `train_test_split`.
 
-    A Polars or Arrow table is indexed directly instead, so that the result keeps its type.
+    ``given`` is the input as the user passed it, and ``array`` is its converted form. A Polars or
+    Arrow table is indexed through ``given``, so that the result keeps its type.
     """
     library = type(given).__module__.partition(".")[0]
     if library in ("polars", "pyarrow"):
@@ -317,9 +322,9 @@ def _split_frames(
         to_values = partial(_hash_groups, seed=seed)
         hashes = run([delayed(to_values)(part) for part in given[-1].to_delayed()], is_local=False)
         thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
-    # `companions` are passed to every task along with the frame to split. The last one is the
-    # stratify, group or time column, if any. If the frames may be misaligned, all of them are
-    # included, so that the task can check that their partitions have equal lengths.
+    # Each task receives one partition of the frame to split, and the matching partitions of
+    # `companions`. The last companion is the stratify, group or time column, if there is one. If
+    # the frames may be misaligned, they are all companions, so that tasks can compare lengths.
     companions = given[len(frames) :] if is_aligned else given
     split = _PartitionSplit(rule, to_values, thresholds, seed)
     return [
@@ -369,8 +374,8 @@ def _compute_thresholds(
 class _PartitionSplit:
     """The rule for splitting each partition.
 
-    For a split by time or by group, ``to_values`` maps the key column to the values that are
-    compared with ``thresholds``.
+    For a split by time or by group, ``to_values`` converts the time or group column to sortable
+    values, which are then compared with ``thresholds``.
     """
 
     rule: str

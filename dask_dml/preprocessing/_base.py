@@ -2,8 +2,8 @@
 
 A transformer inherits first from `LazyTransformer` and then from the scikit-learn class, which
 handles in-memory data. For a Dask DataFrame, a Dask array, files or a dataset, the scikit-learn
-class is fitted on a small surrogate sample (see `_data.columns.surrogate`), and each partition is
-transformed when it is computed.
+class is fitted on a `SurrogateSample`: a small DataFrame with the same column statistics as the
+full data. Each partition is then transformed when it is computed.
 
 To add a transformer:
 
@@ -59,12 +59,17 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 
-# A transformed table is kept in full as a surrogate sample only up to this many values.
+# A small table's transformed rows are kept in memory, so that the next pipeline step can be fitted
+# without another pass. This is the maximum number of values (rows times columns) to keep.
 _MAX_SURROGATE_VALUES = 2**21
 
 
 def open_table(X: Any) -> Any:
-    """Wrap lazy input in a `FrameEncoding`; in-memory input stays in memory."""
+    """Open X for a transformer. In-memory input stays in memory.
+
+    Lazy input becomes a `FrameEncoding`: a Dask DataFrame plus the function that converts each of
+    its partitions to features.
+    """
     if isinstance(X, FrameEncoding):
         return X
     rows = open_rows(X, reads_files=True)
@@ -152,7 +157,8 @@ class LazyTransformer(SavedWhole, BaseEstimator):
     # Whether `fit` needs each column's value counts, and whether it needs target statistics.
     _needs_counts = False
     _needs_target = False
-    # The text columns and decimal separators seen in `fit`, so later CSV files are parsed alike.
+    # The text columns and decimal separators seen during `fit`. They are used to parse later CSV
+    # files in the same way.
     _text_columns: Sequence[str] = ()
     _decimals: dict[str, str] | None = None
 
@@ -269,7 +275,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         return float_type(X.dtypes if is_dask_frame(X) else [X.dtype])
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
-        """Fit to a lazy table, and return it with its surrogate sample and partition lengths."""
+        """Fit to a lazy table, and return it with its column statistics and partition lengths."""
         table = self._learn(table, y)
         self._fit_surrogate(table.surrogate)
         return table
@@ -278,7 +284,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         return self._transform_table(self._fit_table(table, y))
 
     def _transform_table(self, before: FrameEncoding) -> Any:
-        """Transform each partition when it is computed."""
+        """Return a lazy result that transforms each partition when it is computed."""
         step = with_default_output(self)  # A later refit does not affect this copy.
         frame = self._select(before.frame) if before.is_raw else before.frame
         empty = self._empty_output(before.dtype)
@@ -289,7 +295,8 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             else None
         )
         if isinstance(surrogate, SurrogateSample) and np.float32 in (before.dtype, empty.dtype):
-            surrogate = surrogate.rounded()  # it may have been computed in double precision
+            # The statistics may have been computed in float64, so round them like the data.
+            surrogate = surrogate.rounded()
         encoding = replace(
             before,
             frame=frame,
@@ -315,7 +322,10 @@ class LazyTransformer(SavedWhole, BaseEstimator):
             )
 
     def _learn(self, table: FrameEncoding, y: Any = None) -> FrameEncoding:
-        """Return the table with a surrogate sample for `fit`, making a pass if necessary."""
+        """Return the table with the column statistics that `fit` needs, in ``table.surrogate``.
+
+        This makes a pass over the data, unless an earlier step has already provided them.
+        """
         if (summarise := self._summariser(table)) is None:
             return table
         with track_call(self) as call:
@@ -346,7 +356,7 @@ class LazyTransformer(SavedWhole, BaseEstimator):
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
     ) -> FrameEncoding:
-        """Attach a surrogate sample built from ``summary``, so that `fit` needs no further pass."""
+        """Attach the column statistics in ``summary``, so that `fit` needs no further pass."""
         surrogate = SurrogateSample.of_summary(summary, table.source, self._any_needs_counts(later))
         return replace(table, lengths=summary.partitions, surrogate=surrogate)
 
@@ -378,7 +388,10 @@ class LazyTransformer(SavedWhole, BaseEstimator):
         super().fit(X)
 
     def _transform_surrogate(self, X: SurrogateSample) -> Any:
-        """Return the surrogate sample of the output, or None if that needs a pass over the data."""
+        """Derive the column statistics of the output from X, which holds those of the input.
+
+        Returns None if they can only be computed by a pass over the data.
+        """
         sources, names = self._sources, self._names_out
         if sources is None:
             if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
@@ -403,13 +416,13 @@ class LazyTransformer(SavedWhole, BaseEstimator):
     def _sources(self) -> list[int] | None:
         """For each output column, the index of the input column that it is computed from.
 
-        Subclasses use None if a surrogate sample cannot be transformed column by column, as for
-        polynomials or quantiles. The moments of the output are then unknown.
+        Subclasses set this to None if the statistics of an output column cannot be derived from
+        those of one input column, as for polynomials or quantiles.
         """
         return [*range(self.n_features_in_)]
 
     def _empty_output(self, dtype: Any) -> Any:
-        """Return the output for zero rows of type ``dtype``; scikit-learn rejects empty input."""
+        """Return an output with zero rows, without calling scikit-learn, which rejects empty X."""
         return np.empty((0, len(self.get_feature_names_out())), dtype)
 
 

@@ -46,7 +46,7 @@ def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, Any]) -> pd.DataFr
 class _FrameTransformer(SavedWhole, BaseEstimator):
     """Base class for transformers that map a pandas, polars or Dask DataFrame to the same type."""
 
-    # The input columns that `transform` requires, and its output columns.
+    # `columns_` lists the input columns that `transform` requires, and `_names_out` its outputs.
     columns_: pd.Index[Any]
     _names_out: pd.Index[Any]
 
@@ -66,7 +66,8 @@ class _FrameTransformer(SavedWhole, BaseEstimator):
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
-        return self._map(copy(self)._convert, X)  # the copy shields lazy results from a refit
+        # Use a copy, so that refitting this transformer does not change lazy results.
+        return self._map(copy(self)._convert, X)
 
     def _open(self, X: Any) -> Any:
         X = X if is_dask_frame(X) else as_pandas(X)
@@ -194,7 +195,8 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
         """Take the categories from the column dtypes, without reading data; y is ignored."""
         X = self._open(X)
         meta = X._meta if is_dask_frame(X) else X.iloc[:0]
-        # String columns are selected so that they raise below, instead of passing through silently.
+        # Include string columns here so that the check below rejects them. Otherwise they would
+        # silently pass through unencoded.
         texts = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
         columns = texts if self.columns is None else self.columns
         self.dtypes_ = meta.dtypes[[*columns]].to_dict()
@@ -292,7 +294,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         return _map(self._encode, _one_column(y))
 
     def inverse_transform(self, y: Any) -> Any:
-        """Convert codes back to labels; the result is a Series if `fit` used categories."""
+        """Convert codes back to labels, as a Series if `fit` used a categorical dtype."""
         check_is_fitted(self)
         y = _as_blocks(unwrap_array(y, "y"))
         if self.dtype_ is None or not isinstance(y, da.Array):
@@ -319,7 +321,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
 
 
 def _one_column(y: Any) -> Any:
-    """Unwrap a target; a DataFrame with a single column becomes a Series."""
+    """Return the target y as an array or Series; a single-column DataFrame becomes a Series."""
     y = unwrap_array(y, "y")
     columns: Any = y.columns if getattr(y, "ndim", 1) == 2 and hasattr(y, "columns") else ()
     return y[columns[0]] if len(columns) == 1 else y

@@ -40,7 +40,11 @@ class Encoder(LazyTransformer):
         super()._fit_surrogate(X.counted)
 
     def _fit(self, X: Any, **options: Any) -> Any:
-        """Learn the categories with scikit-learn, taking frequencies from a surrogate sample."""
+        """Learn the categories with scikit-learn.
+
+        If X is a `SurrogateSample`, a small stand-in for the data, its rows do not reflect how
+        often each category occurs. Infrequent categories are then found from its stored counts.
+        """
         fit_results = super()._fit(plain_text(as_pandas(X)), **options)
         if isinstance(X, SurrogateSample) and self._infrequent_enabled:
             counts = [
@@ -81,14 +85,17 @@ class Encoder(LazyTransformer):
         return self._as_fitted(frame, rows), at
 
     def _as_fitted(self, frame: pd.DataFrame, rows: Any = None) -> pd.DataFrame:
-        """Cast each column to its type in `fit`; if given, ``rows[j]`` selects rows of column j."""
+        """Cast each column to the type seen during `fit`.
+
+        If ``rows`` is given, column j is reduced to the row positions in ``rows[j]``.
+        """
         columns: dict[Any, Any] = {}
         for j, name in enumerate(frame.columns):
             values = frame.iloc[:, j]
             converted = self._plain(values.take(rows[j]) if rows else values, j)
             columns[name] = pd.Series(
                 converted, dtype=converted.dtype
-            )  # keeps None from becoming NaN
+            )  # the explicit dtype stops pandas from turning None into NaN
         return pd.DataFrame(columns)
 
     def _plain(self, values: pd.Series[Any], j: int) -> Any:
@@ -114,8 +121,9 @@ class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
     and DataFrames, files and datasets are fitted in one pass and transformed lazily.
 
     The result is stored compactly as category codes, which the estimators of this package use
-    directly. NumPy and other estimators see an array, or CSR blocks if the result is lazy. With
-    ``sparse_output=False``, the result is a dense array, or a DataFrame for DataFrame input.
+    directly. To NumPy and other estimators it behaves like an array, or like a Dask array of CSR
+    blocks if it is lazy. With ``sparse_output=False``, the result is a dense array, or a DataFrame
+    for DataFrame input.
 
     A column of Dask data may have at most 50,000 distinct values. It may have more if infrequent
     categories are grouped, using ``min_frequency`` or ``max_categories`` together with
@@ -185,7 +193,7 @@ class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
     """
 
     def _fit(self, X: Any, **options: Any) -> Any:
-        if is_frame(X):  # a surrogate sample has no categorical dtypes, so it never warns
+        if is_frame(X):  # lazy data is checked earlier, in `_summariser`
             self._check_types(X)
         return super()._fit(X, **options)
 

@@ -109,7 +109,8 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]
-        # scikit-learn may have subsampled the rows again, so use the whole sample instead.
+        # scikit-learn's `fit` may have used only part of our random sample. Recompute the
+        # quantiles from all of it.
         sample = X.sampled_rows.to_numpy(np.float64)
         whole = sklearn.preprocessing.QuantileTransformer(
             n_quantiles=self.n_quantiles_, subsample=None

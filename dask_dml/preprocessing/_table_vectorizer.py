@@ -67,9 +67,9 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     - String, boolean and categorical columns are one-hot encoded. Rare and unseen categories are
       grouped as "other", and missing values are a category of their own.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
-      hour and day of the month. Extrapolating the effect of the weekday takes a week of training
-      data, the effect of the month a year, and a trend two years. Of two correlated dates, such as
-      order and delivery, one is encoded as the interval between them.
+      hour and day of the month. To extrapolate to later dates, the training data must span a week
+      for weekday effects, a year for month effects, and two years for a trend. If two dates are
+      correlated, such as order and delivery, one is replaced by the interval between them.
     - Ids, free text and constant columns are dropped.
 
     With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
@@ -105,8 +105,8 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
           and more if missing values or rare categories were common in training.
 
         "warn" issues one warning per batch. "raise" makes an extra pass over lazy data, so that it
-        raises before anything is predicted. Unparsable values only cause a warning, even with
-        "raise", if the column also had some in training.
+        raises before anything is predicted. If a column already had unparsable values in training,
+        new ones cause only a warning, even with "raise".
 
     Attributes
     ----------
@@ -181,7 +181,7 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
             table, lengths = self._learn(X, y)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
-            # No batch check is needed, since `_learn` has already warned about unparsable values.
+            # Pass None to skip validation: `_learn` has already warned about unparsable values.
             return encode_table(self._encoder, table, None, lengths)
 
     def transform(self, X: Any) -> Any:
@@ -320,7 +320,9 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
         )
         choices = choose_encoders(summary, options)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
-        self._decimals = get_decimals(X)  # includes the target column, which scoring needs
+        # Record the decimal separators of all columns read from the files. This includes the
+        # target column, so that `score` can parse it in the same way.
+        self._decimals = get_decimals(X)
         self._set_choices(choices)
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
@@ -343,7 +345,10 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
         return self.interactions
 
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
-        """Return the function that summarises a partition in `ColumnTransformer`'s shared pass."""
+        """Return the function that summarises one partition.
+
+        `ColumnTransformer` calls it during the single pass that fits all of its transformers.
+        """
         self._check_arguments()
         return partial(summarise_frame, columns=[*table.columns])
 
@@ -391,8 +396,8 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
     def _state(self) -> dict[str, Any]:
         state = super()._state()
         if "_encoder" in state:
-            # `_encoder` is rebuilt from the choices and pairs on load. `unread` is cleared because
-            # it quotes training data.
+            # `_encoder` is not saved, since loading rebuilds it from `_choices` and `_pairs`. The
+            # `unread` messages are cleared because they quote unparsable values from the data.
             state["_choices"] = [replace(each, unread="") for each in self._choices]
             state["_pairs"] = state.pop("_encoder").pairs
         return state

@@ -53,7 +53,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     To prevent target leakage, `fit_transform` uses cross fitting: each sample is encoded with the
     targets of the other folds. For Dask data, the folds are random, stratified by the target, and
     deterministic for a given partitioning. ``cv`` must then be a number of folds up to 10, or a
-    `KFold` or `StratifiedKFold` with ``shuffle=True``, of which only ``n_splits`` is used.
+    `KFold` or `StratifiedKFold` with ``shuffle=True``. Only the splitter's ``n_splits`` is used.
 
     For Dask data, only the 50,000 most frequent categories of a column are encoded. The others get
     the overall target mean, like unseen categories. An integer target with more than 100 distinct
@@ -80,7 +80,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         classes = np.unique(np.array(labels.dropna().tolist()))
         is_many = bool(labels.isna().any()) or len(classes) > MAX_TARGET_CLASSES
         self.target_type_ = self.target_type
-        # The classes are repeated because scikit-learn warns if most samples have a unique class.
+        # Build a small stand-in for y, to infer the target type. Each class is repeated, because
+        # scikit-learn warns if most samples have a unique class.
         some = np.resize(classes, min(X.n_rows, 3 * len(classes)))
         if self.target_type == "auto":
             self.target_type_ = "continuous" if labels.isna().any() else type_of_target(some)
@@ -96,11 +97,13 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         self._set_encodings(X, None, 1)
 
     def _sums_by_category(self, X: SurrogateSample) -> list[pd.DataFrame]:
-        """Return each column's target statistics, with the columns ``category`` and ``is_known``.
+        """Return one DataFrame of per-category target statistics for each input column.
 
-        ``category`` is the index into ``categories_``, or -1 if the value was too rare to count.
-        ``is_known`` is False for values outside user-specified ``categories``. Such values have the
-        index -1 since scikit-learn 1.10; earlier versions count them in the first category.
+        Two columns are added to the statistics in ``X.targets``:
+
+        - ``category``: the index into ``categories_``, or -1 if the value was too rare to count.
+        - ``is_known``: False for values outside user-specified ``categories``. Their ``category``
+          is -1 since scikit-learn 1.10, and 0 in earlier versions.
         """
         codes, is_known = self._transform(X.counted, **_OPTIONS)
         return [
@@ -137,7 +140,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _shrink(
         self, sums: pd.DataFrame, at: NDArray[np.intp], n_categories: int
     ) -> tuple[NDArray[np.float64], float]:
-        """Return each category's target mean, shrunk towards the global mean, and the global mean.
+        """Return ``(encodings, global_mean)``; each category's mean is shrunk to the global one.
 
         ``at`` holds the category of each row of ``sums``. See Micci-Barreca (2001).
         """
@@ -201,7 +204,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _cross_fit_surrogate(
         self, X: SurrogateSample, encoders: Sequence[TargetEncoder]
     ) -> SurrogateSample:
-        """Return the surrogate sample of the output of `fit_transform`.
+        """Return the column statistics of `fit_transform`'s output, for the next pipeline step.
 
         Each fold has its own encoder, so an output column has one value per category and fold.
         """

@@ -74,8 +74,8 @@ def encode_in_pieces(message: Message) -> list[Any]:
             raise MessageError(
                 f"array {name!r} of message {message.kind!r} has {array.dtype}, expected numbers"
             )
-    # Messages are frequent and their values hold no arrays, so `serialization.encode`, which walks
-    # nested values, is skipped.
+    # For speed we skip `serialization.encode`, which searches nested values for arrays. It is not
+    # needed here, because `message.values` never contains arrays.
     return pack((message.kind, dict(message.values)), arrays)
 
 
@@ -88,11 +88,11 @@ def decode(frame: bytes | bytearray | memoryview) -> Message:
     return Message(kind, values, arrays)
 
 
-# The sender's ID and sequence number. They follow the digest in the header of a signed message.
+# The header of a signed message is its MAC, followed by these fields: sender ID, sequence number.
 _SEQUENCE_HEADER = struct.Struct("<8sQ")
 _DIGEST_BYTES = 16
 MAC_HEADER_BYTES = _DIGEST_BYTES + _SEQUENCE_HEADER.size
-# Size of the anti-replay window. A message this far behind the newest one is treated as a replay.
+# A message whose sequence number is this far behind the sender's newest is rejected as a replay.
 _WINDOW = 4_096
 
 
@@ -107,7 +107,8 @@ class MessageAuthenticator:
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._sender, self._numbers = secrets.token_bytes(8), itertools.count()
-        # For each sender: the highest sequence number seen, and a bitmask of the recent ones.
+        # For each sender, the highest sequence number received so far and a bitmask that records
+        # which of the preceding numbers have been received.
         self._seen: dict[bytes, tuple[int, int]] = {}
         self._lock = threading.Lock()
 

@@ -43,7 +43,7 @@ _THREADS = 32
 class MQTransport(Transport):
     """Sends messages through a NATS server, so that processes only need outbound connections.
 
-    Each process subscribes to its own subject, and receives each reply on a sub-subject of it.
+    Each process subscribes to its own NATS subject, and receives replies on "<subject>.<call ID>".
     Messages that exceed the broker's payload limit are sent in fragments. The broker may be shared
     with other users, so every fragment is signed with a MAC.
 
@@ -64,7 +64,8 @@ class MQTransport(Transport):
         self.dropped: Counter[str] = Counter()
         self._handler, self._authenticator = handler, MessageAuthenticator(key)
         self._calls = itertools.count()
-        self._pending_replies: dict[str, Future[Message | None]] = {}  # by reply subject
+        # The futures of unanswered requests, keyed by the subject on which the reply will arrive.
+        self._pending_replies: dict[str, Future[Message | None]] = {}
         self._incomplete: dict[str, bytearray] = {}  # partially received messages
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="dml-mq-answer")
         self._client = Client()
@@ -119,7 +120,8 @@ class MQTransport(Transport):
             )
             for subject in (self.address, f"{self.address}.*"):
                 await self._client.subscribe(subject, cb=self._receive)
-            # We flush twice because the first flush's ping may be sent before the subscriptions.
+            # `flush` pings the server and waits for its reply. The first ping may be sent before
+            # the subscriptions, so only a second one guarantees that they are active.
             await self._client.flush()
             await self._client.flush()
 

@@ -20,9 +20,9 @@ from dask_dml._asynchronous.transport.sockets import open_port
 from dask_dml.errors import TransportError
 
 _START_TIMEOUT_S = 20.0
-# This script restarts the server if it dies, and kills it when standard input is closed, which also
-# happens if this process is killed. The configuration contains a secret token, so it is passed
-# through a pipe rather than as an argument, which other users could read.
+# This script restarts the server if it dies. It kills the server when the script's standard input
+# closes, so the server cannot outlive this process. The server's configuration contains a secret
+# token, so it is passed through a pipe; other users could read a command-line argument.
 _SCRIPT = """
 (
     trap 'kill -KILL $!; wait; exit' TERM

@@ -32,8 +32,9 @@ logger = logging.getLogger(__name__)
 
 # A client that has not completed the handshake within this many seconds is disconnected.
 _HANDSHAKE_S = 5.0
-# Read size for a datagram or a handshake. It is large so that even an unknown client's first
-# message is read in full: closing a socket with unread data causes an error at the other end.
+# Number of bytes to read for a datagram or a handshake. It is large enough to consume the whole
+# first message even from an unrelated client, which would otherwise get a connection error when we
+# close the socket with unread data.
 _READ_BYTES = 65_536
 # Delay before accepting connections again after running out of file descriptors, in seconds.
 _PAUSE_S = 0.1
@@ -63,7 +64,8 @@ class TCPClient:
         self._lock = threading.Lock()
         self._is_closed = False
         self._open: set[socket.socket] = set()
-        self._idle: defaultdict[str, list[socket.socket]] = defaultdict(list)  # by address
+        # Open connections that are not in use, keyed by the remote address.
+        self._idle: defaultdict[str, list[socket.socket]] = defaultdict(list)
         self._connection_errors: dict[str, str] = {}
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
@@ -73,7 +75,10 @@ class TCPClient:
     def send(
         self, to: str, message: Message, timeout_s: float
     ) -> Callable[[float], Message | None]:
-        """Send a message, and return a function that waits for the reply, given a timeout."""
+        """Send a message without waiting for the reply.
+
+        Returns a function that takes a timeout in seconds and waits for the reply.
+        """
         pieces, connection = encode_in_pieces(message), None
         with self._lock:
             if self._idle[to]:
@@ -247,7 +252,7 @@ def _receive_bytes(connection: socket.socket, size: int) -> bytearray:
 
 # -- UDP ------------------------------------------------------------------------------------------
 
-# Maximum number of queued datagrams that are handled before one TCP request.
+# Before each TCP request is handled, at most this many queued UDP datagrams are processed.
 _MAX_DATAGRAMS = 4_096
 # Requested size of the socket's receive buffer for datagrams. The OS may grant less.
 _BUFFER_BYTES = 4_194_304

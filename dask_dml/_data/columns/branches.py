@@ -1,4 +1,4 @@
-"""Horizontal stacking of the lazy outputs of the branches of a `ColumnTransformer`."""
+"""Lazily stacks the outputs of a `ColumnTransformer`'s transformers (*branches*) side by side."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from dask_dml._matrix.operations import as_dense, max_row_nbytes
 
 @dataclass(frozen=True, eq=False)
 class Features:
-    """The lazy output of one branch of a `ColumnTransformer`.
+    """The lazy output of one of the transformers in a `ColumnTransformer`.
 
     The function ``converter`` turns each partition of ``frame`` into a block of the same type as
     ``meta``: an array, a sparse matrix, a `CategoricalBlock` or a DataFrame.
@@ -103,7 +103,7 @@ def stack_frames(blocks: Sequence[Any], index: pd.Index[Any], names: Any) -> pd.
 
 
 def stack_codes(blocks: Sequence[Any]) -> CategoricalBlock:
-    """Stack blocks horizontally, with all numeric columns before all category codes."""
+    """Stack blocks side by side into a `CategoricalBlock`: numeric columns, then category codes."""
     coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
     numbers = [
         block.numbers if isinstance(block, CategoricalBlock) else as_dense(_as_numbers(block))
@@ -132,7 +132,7 @@ def _as_numbers(block: Any) -> Any:
 def join_features(
     branches: Sequence[Features], table: FrameEncoding, names: Any, layout: str
 ) -> Any:
-    """Lazily stack the outputs of the branches, reading their input ``table`` only once.
+    """Lazily stack the outputs of a `ColumnTransformer`'s transformers, reading ``table`` once.
 
     ``layout`` is the type of the stacked blocks: "sparse" (CSR matrices), "codes"
     (`CategoricalBlock`) or "dense" (arrays). Returns `EncodedRows`, or a Dask DataFrame if the
@@ -142,8 +142,8 @@ def join_features(
 
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
-        # A `TargetEncoder` branch has fixed its partitions to assign folds, so Dask's optimizer
-        # must not repartition the other branches either.
+        # A `TargetEncoder` assigns cross-validation folds by partition, so its partitions are
+        # fixed. We fix those of the other transformers too, so that all outputs still line up.
         frames = freeze_frames(*frames)
     joined = dd.map_partitions(
         _join_partitions,
@@ -195,7 +195,7 @@ def join_features(
 
 
 def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
-    """Concatenate the input partitions of all branches; `_apply_branches` splits them again."""
+    """Put the input partitions of all transformers side by side; `_apply_branches` undoes this."""
     names = map(str, range(sum(part.shape[1] for part in parts)))
     joined = stack_frames(parts, parts[0].index, names)
     joined.attrs = {"branches": [part.attrs for part in parts]}

@@ -67,7 +67,7 @@ def as_table(
 
 
 def get_table_meta(X: Any) -> Any:
-    """Return an empty DataFrame with the columns and dtypes of a dataset that has categories.
+    """If X is a dataset with categorical columns, return an empty DataFrame with its schema.
 
     Any other input is returned unchanged.
     """
@@ -80,7 +80,10 @@ def get_table_meta(X: Any) -> Any:
 
 
 def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
-    """Return the categories of each column that a dataset (or a row selection) stores as codes."""
+    """Return {column: categories} for the columns that a dataset stores as category codes.
+
+    X may also be a selection of a dataset's rows. Any other input gives an empty dict.
+    """
     if not hasattr(X, "feature_names") or hasattr(X, "owners"):
         return {}
     return getattr(getattr(X, "dataset", X), "categories", {})
@@ -133,7 +136,7 @@ class FrameCategories:
         }
 
     def is_one_hot_encoded(self, X: Any) -> bool:
-        """Whether X has one-hot features, which `encode` collapses into one column per group."""
+        """Whether X has one-hot features that `encode` will turn back into categorical columns."""
         return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
 
     def encode(self, X: Any) -> Any:
@@ -165,7 +168,10 @@ class FrameCategories:
         return frame
 
     def _refuse_codes(self, values: pd.Series[Any], column: int) -> None:
-        """Raise if a column that was text in fit is now numeric; all its values would be NaN."""
+        """Raise DataError if a column held text categories during `fit` but now holds numbers.
+
+        No number would match a category, so the whole column would silently become NaN.
+        """
         categories = pd.Series(self.names[column], dtype=object)
         has_numbers = values.dtype.kind in "iuf" and values.notna().any()
         if (
@@ -179,7 +185,7 @@ class FrameCategories:
             )
 
     def _encode_dataset(self, dataset: Any) -> Any:
-        """Return a copy of a dataset with one column of codes per group of one-hot features."""
+        """Return a copy of a dataset in which each one-hot encoded column is a column of codes."""
         names, X, encoded = [*get_table_meta(dataset).columns], dataset.X, copy(dataset)
         encode: Any = partial(
             self._encode_block, dataset.feature_names, [*_get_categories(dataset)]

@@ -1,10 +1,10 @@
-"""Which calendar features a training period can identify, and how they are extrapolated.
+"""Chooses calendar features that the training dates can support, and extrapolates them.
 
 A running count of days is nearly collinear with the one-hot year and month. Its slope would be
-estimated only from variation within months, while the one-hot coefficients cancel that slope
-between months. Predictions would then jump in an unseen year or month. The count is therefore
-replaced by two numeric features, the year and the day of the month. They fit the training data
-equally well, but extrapolate only effects that were seen in training.
+estimated only from variation within months, and the one-hot coefficients would cancel that slope
+between months. An unseen year or month has no such coefficient, so predictions would jump there.
+The count is therefore replaced by two numeric features, the year and the day of the month. They fit
+the training data equally well, but extrapolate only effects that were seen in training.
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ Times: TypeAlias = NDArray[np.datetime64]
 YEAR_DAYS = 365.25
 # Names of the numeric (not one-hot) calendar features.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
-# For each date part, the number of calendar days of training data needed to extrapolate its effect.
-# The day of the month needs two months, since within one month its effect looks like a trend.
+# How many days the training data must span before the effect of each date part is applied to dates
+# outside that span. The day of the month needs two months, since within a single month its effect
+# cannot be told apart from a trend.
 _CYCLE_DAYS = {"hour": 2, "weekday": 7, DAY_OF_MONTH: 59, "month": 364}
 # Separating a trend from seasonality takes two whole years.
 _TREND_DAYS = 2 * _CYCLE_DAYS["month"]
-# Test samples from a random split may fall just outside the training period, so the period has a
-# margin of this many times the mean gap between consecutive training times.
+# After a random split, test dates may fall just outside the range of the training dates. The range
+# is therefore extended by a margin: this many times the mean gap between consecutive training
+# times.
 _MARGIN_GAPS = 3
 _DAY_US = 86_400e6
 
@@ -77,14 +79,14 @@ class TrainingPeriod:
         return int(self.last // 1 - self.first // 1) + 1
 
     def repeats(self, part: str) -> bool:
-        """Whether the period is long enough to extrapolate the effect of a date part."""
+        """Whether the training data spans enough days to extrapolate a date part's effect."""
         return self.n_days >= _CYCLE_DAYS[part]
 
     def counterparts(self, days: Days) -> Days:
-        """Map each time to a comparable time within the training period.
+        """Map each time to a comparable time within the span of the training data.
 
-        Times within ``margin`` days of the period are clipped to it. Other times map to the same
-        date in the nearest training year, or to NaN if the period is shorter than a year.
+        Times up to ``margin`` days outside the span are clipped to it. Times further out map to the
+        same date in the nearest training year, or to NaN if the span is shorter than a year.
         """
         nearest = np.clip(days, self.first, self.last)
         beyond = days - nearest
@@ -97,7 +99,7 @@ class TrainingPeriod:
         return np.where(is_outside, moved, nearest)
 
     def choose_slopes(self, varying: Collection[str], has_periods: bool) -> list[str]:
-        """Choose the numeric features among `DAYS`, `TREND` and `DAY_OF_MONTH`.
+        """Choose the numeric features: a running day count, or else year trend and day of month.
 
         ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
         the column is also split into time bins.
@@ -107,7 +109,7 @@ class TrainingPeriod:
         return [TREND] * (self.n_days >= _TREND_DAYS) + [DAY_OF_MONTH] * (DAY_OF_MONTH in varying)
 
     def choose_cycles(self, parts: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
-        """Select the date parts whose effects can be extrapolated beyond the period."""
+        """Select the date parts, such as the weekday, that can be extrapolated to new dates."""
         return {
             part: values for part, values in parts.items() if part != "year" and self.repeats(part)
         }

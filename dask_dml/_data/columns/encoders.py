@@ -1,9 +1,10 @@
-"""Encoders, each of which turns one column of a table into numeric features, codes, or both.
+"""Encoders that turn one column of a table into numeric features, integer category codes, or both.
 
 An encoder is a dataclass of plain values, with these attributes:
 
 - ``numbers``: the names of its numeric features.
-- ``groups``: for each column of category codes, the names of the one-hot features it represents.
+- ``groups``: one list of feature names per column of codes. A column of codes is a compact form of
+  a one-hot encoding: code k means that the k-th feature in its list is 1.
 - ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
 
 ``encode(values, numbers, codes)`` writes into the encoder's columns of ``numbers`` (initially 0)
@@ -43,13 +44,15 @@ from dask_dml.errors import DataError
 if TYPE_CHECKING:
     import pandas as pd
 
-# Numeric features (n_rows, n_numbers), category codes (n_rows, n_groups) and a mask (n_rows,).
+# The arrays that an encoder produces. `Numbers` holds numeric features, shape (n_rows, n_numbers).
+# `Codes` holds category codes, shape (n_rows, n_groups). `RowMask` has one boolean per row.
 Numbers: TypeAlias = NDArray[Any]
 Codes: TypeAlias = NDArray[np.int32]
 RowMask: TypeAlias = NDArray[np.bool_]
 
 # Highly skewed columns are clipped at this many standard deviations from the mean, since larger
-# values slow down Newton's method. The logarithm feature is not clipped, so it covers the tails.
+# values slow down Newton's method. Such a column also gets an unclipped log-transformed feature,
+# which preserves the extreme values.
 _CLIP_STDS = 5.0
 MISSING, OTHER = "missing", "other"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
@@ -92,14 +95,15 @@ def name_bins(label: str, edges: Sequence[str]) -> list[str]:
 
 @dataclass(frozen=True)
 class NumberEncoder:
-    """Standardizes a numeric column and imputes missing values with 0, the mean.
+    """Standardizes a numeric column. Missing values become 0, which corresponds to the mean.
 
-    - ``logarithm``: adds the log-transformed value as a second feature, and clips the first.
-    - ``has_missing``: adds a one-hot feature that marks missing values.
+    - ``logarithm``: if set, the log-transformed value is added as a second feature, and the
+      standardized value is clipped.
+    - ``has_missing``: whether to add a one-hot feature that marks missing values.
     - ``categories``: the values that get a one-hot feature, if the column has few distinct values.
-    - ``form``: the format used to parse text.
-    - ``is_plain``: passes values through unscaled, with NaN for missing ones.
-    - ``edges``: the edges of the bins that get a one-hot feature, if there are no ``categories``.
+    - ``form``: the number format used to parse text.
+    - ``is_plain``: whether to pass values through unscaled, with NaN for missing ones.
+    - ``edges``: bin edges, used if there are no ``categories``. Each bin gets a one-hot feature.
     """
 
     column: str
@@ -129,12 +133,16 @@ class NumberEncoder:
 
     @property
     def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """``[(column, lowest)]``, where ``lowest`` names each category or each bin's lower edge."""
+        """Describe the ordered one-hot features, so that adjacent ones can be merged.
+
+        Returns ``[(column name, values)]``. ``values`` lists the categories, or the lower edges of
+        the bins, as text.
+        """
         return [(self.column, [*map(category_name, self.categories or [-np.inf, *self.edges])])]
 
     @cached_property
     def _codes(self) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
-        """A lookup table: the sorted values that match a category, and the code of each value.
+        """The category values in sorted order, and the code of each, as two arrays.
 
         A non-integer category is also listed rounded to float32, so that float32 input matches it.
         """
@@ -180,7 +188,7 @@ class NumberEncoder:
 
 @dataclass(frozen=True)
 class CategoryEncoder:
-    """Encodes categories as codes, plus "other" and "missing" if the training data had such rows.
+    """Encodes categories as integer codes, with optional extra codes for "other" and "missing".
 
     Unseen categories map to "other". Missing values also map to "other" if there is no "missing"
     category. If ``is_dense`` is set, the output is a dense one-hot encoding instead of codes, with
@@ -216,7 +224,8 @@ class CategoryEncoder:
         counts = Counter(plain)
         of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
         missing = self._codes.get(MISSING, self._codes.get(OTHER, NO_CATEGORY))
-        # Column summaries record booleans as 0 and 1, so "False" and "True" map to those codes.
+        # Boolean columns are recorded as the categories "0" and "1" during `fit`, so the spellings
+        # "False" and "True" must get the same codes.
         flags = {str(bool(n)): of_plain[str(n)] for n in (0, 1) if str(n) in of_plain}
         return dict.fromkeys(MISSING_MARKS, missing) | flags | of_plain | self._codes
 
@@ -234,7 +243,10 @@ class CategoryEncoder:
 
 @dataclass(frozen=True)
 class Interval:
-    """The number of days since the time in the column ``start``, standardized."""
+    """A feature for the standardized number of days between two datetime columns.
+
+    ``start`` is the name of the column from which the days are counted.
+    """
 
     start: str
     center: float
@@ -251,15 +263,18 @@ class TimeEncoder:
 
     - ``first``: the earliest training date.
     - ``center``, ``scale``: the mean and standard deviation of the times, in days.
-    - ``parts``: the years, months, weekdays and hours that get a one-hot feature.
+    - ``parts``: for each date part (year, month, weekday, hour), the values that get a one-hot
+      feature.
     - ``form``: the format used to parse text.
-    - ``is_plain``: makes date parts numeric features, days unscaled, and missing times NaN.
+    - ``is_plain``: if True, date parts are numeric instead of one-hot, the day count is not scaled,
+      and missing times become NaN.
     - ``periods``: the starts of equally long time bins, in days after ``first``. Each bin gets a
       one-hot feature.
-    - ``slopes``: the numeric features, chosen from `DAYS`, `TREND` and `DAY_OF_MONTH`.
-    - ``training``: the training period. Times outside it get only the features that can be
-      extrapolated. If it is None, all times get all features.
-    - ``interval``: adds a feature for the number of days since the time in another column.
+    - ``slopes``: the numeric features to produce, among `DAYS` (a running day count), `TREND` (the
+      year as a number) and `DAY_OF_MONTH`.
+    - ``training``: the time span of the training data. Times outside it get only the features that
+      can be extrapolated. If it is None, all times get all features.
+    - ``interval``: if set, adds a feature for the number of days since the time in another column.
     """
 
     column: str
@@ -299,7 +314,11 @@ class TimeEncoder:
 
     @property
     def ordered_groups(self) -> Sequence[tuple[str, Sequence[str]]]:
-        """(label, values) for each date part, followed by (column, start dates) for ``periods``."""
+        """Describe the ordered one-hot features as (label, values) pairs.
+
+        There is one pair per date part, such as ``("date: month", ["1", "2", ...])``. If the column
+        is also split into time bins, a last pair holds the column name and the bins' start dates.
+        """
         orders = [
             (
                 f"{self.column}: {part}",
@@ -337,8 +356,9 @@ class TimeEncoder:
             if slope == DAYS:
                 scaled = (inside - self.center) / self.scale
             elif slope == TREND:
-                # Regularization splits the trend between this feature and the one-hot years.
-                # Scaled to a standard deviation of 2, this feature carries about 90 % of the trend.
+                # This feature is collinear with the one-hot years, so regularization divides a
+                # trend between them. We scale it to a standard deviation of 2, so that it takes
+                # about 90 % of the trend.
                 years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
                 scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
             else:
@@ -384,13 +404,14 @@ class WordEncoder:
 
 
 Encoder: TypeAlias = NumberEncoder | CategoryEncoder | TimeEncoder | WordEncoder
-# A callback that receives each encoded column and the mask of its rows without a usable value.
+# A callback that is called after each column is encoded. It receives the encoder, the raw values,
+# and a mask of the rows whose value was missing, unparsable or an unknown category.
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
 
 
 @dataclass(frozen=True, eq=False)
 class NamedBlock(CategoricalBlock):
-    """An encoded block with feature names, which NumPy and scikit-learn treat as an array."""
+    """A `CategoricalBlock` with feature names. NumPy and scikit-learn can use it as an array."""
 
     columns: pd.Index[str]
 
@@ -421,9 +442,9 @@ class NamedBlock(CategoricalBlock):
 class CoarseColumn:
     """One of the two columns of an interaction, with its categories merged into coarser ones.
 
-    ``names`` are the coarse categories. ``coarse_codes`` maps each original code to an index into
-    ``names``, or to ``len(names)`` if it has no coarse category. Its last entry is for rows with
-    `NO_CATEGORY`.
+    ``names`` lists the merged categories. ``coarse_codes[code]`` is the index in ``names`` for an
+    original category code, or ``len(names)`` if that category was dropped. The last entry of
+    ``coarse_codes`` applies to rows that have no category (`NO_CATEGORY`).
     """
 
     column: int
@@ -434,7 +455,7 @@ class CoarseColumn:
 
 @dataclass(frozen=True)
 class Pair:
-    """An interaction: one-hot features for combinations of the coarse categories of two columns.
+    """An interaction between two columns, with one-hot features for combinations of categories.
 
     ``cells`` lists the combinations that get a feature, as flat (row-major) indices into the
     contingency table of the two columns.
@@ -467,9 +488,10 @@ class Pair:
 
 @dataclass(frozen=True)
 class TableEncoder:
-    """Encodes a table column by column into a block whose numeric features have type ``dtype``.
+    """Encodes a whole table by applying one encoder to each column.
 
-    The interaction features in ``pairs`` come last.
+    ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
+    columns, whose features come last.
     """
 
     encoders: Sequence[Encoder]
@@ -488,7 +510,7 @@ class TableEncoder:
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """Number of categories in each column of codes."""
+        """Number of categories in each categorical column of the output."""
         return tuple(map(len, self._groups))
 
     @cached_property
@@ -581,7 +603,7 @@ class FrameEncoder(TableEncoder):
 
     @cached_property
     def _types(self) -> list[pd.CategoricalDtype]:
-        """The dtype of each categorical column; category names lose their "column=" prefix."""
+        """The dtype of each categorical column, with "column=" stripped from the category names."""
         import pandas as pd
 
         return [

@@ -20,18 +20,20 @@ from dask_dml._data.columns.encoders import CoarseColumn, Pair, TableEncoder, na
 from dask_dml._data.columns.select_encoder import assign_to_bins
 from dask_dml._utils.typing import Array
 
-# At most `_MAX_PAIRS` pairs are selected, from the `_MAX_COLUMNS` columns of codes that have the
-# largest main effects.
+# At most `_MAX_PAIRS` interactions are selected. Only the `_MAX_COLUMNS` categorical or binned
+# columns with the largest main effects are considered.
 _MAX_PAIRS, _MAX_COLUMNS = 20, 40
-# Ordered categories are merged into 3 or 8 bins, whichever scores better for the pair. Of unordered
-# categories, only the `_MAX_CATEGORIES` most frequent are kept.
+# Before two columns are crossed, their categories are reduced. Ordered categories are merged into 3
+# or 8 bins, whichever reduces the loss more. A column with unordered categories keeps only its
+# `_MAX_CATEGORIES` most frequent ones.
 _BIN_COUNTS, _MAX_CATEGORIES = (3, 8), 50
-# A numeric target with more distinct values than this is treated as continuous. Any other target is
-# treated as classes, of which only the `_MAX_CLASSES` most frequent are used.
+# A numeric target with more distinct values than this is treated as continuous. Otherwise the
+# target's values are class labels, and only the `_MAX_CLASSES` most frequent classes are used.
 _MAX_CLASSES = 10
 # Number of backfitting passes over the columns when the additive model is fitted.
 _ROUNDS = 10
-# The sample is split in half by cutting it into this many contiguous blocks and alternating them.
+# For 2-fold cross-validation, the sampled rows are cut into this many contiguous blocks, which are
+# assigned to the two folds alternately.
 _BLOCKS = 20
 # Strength of the L2 penalty on the effects of categories and of their combinations.
 _PENALTY = 2.0
@@ -60,7 +62,8 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
             shape = len(sides[i][k].names) + 1, len(sides[j][k].names) + 1
             cells = coarse[i][k] * shape[1] + coarse[j][k]
             candidates.append((_compute_gain(cells, math.prod(shape), halves, fits), i, j, k))
-    # A pair's gain must exceed the best gain expected by chance, which is about log(n_candidates).
+    # A pair is kept only if it reduces the loss by more than the best candidate would by chance,
+    # which is about log(n_candidates).
     min_gain, selected = math.log(max(len(candidates), 1)), dict[tuple[int, int], Pair]()
     for gain, i, j, k in sorted(candidates, reverse=True):
         if gain <= min_gain or len(selected) == _MAX_PAIRS:
@@ -76,10 +79,11 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
 
 
 def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
-    """Assign each row to half 0 or 1, in alternating blocks ordered by the first datetime column.
+    """Assign each row to cross-validation fold 0 or 1.
 
-    Neighbouring rows, such as rows from the same day, are correlated beyond what their columns
-    explain, so they should stay in the same half.
+    The rows are sorted by the first datetime column, if there is one, and cut into blocks that
+    alternate between the folds. Neighbouring rows, such as those from the same day, are correlated
+    beyond what their features explain, so they should stay in the same fold.
     """
     order = np.arange(len(rows))
     if time := next(iter(encoder.times.values()), None):
@@ -92,7 +96,7 @@ def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
 def _coarsen_columns(
     encoder: TableEncoder, codes: Sequence[NDArray[np.int_]]
 ) -> list[list[CoarseColumn]]:
-    """Coarsen each column of codes, once for each bin count in `_BIN_COUNTS`."""
+    """Merge each column's categories into fewer, once for each number of bins in `_BIN_COUNTS`."""
     columns: list[list[CoarseColumn]] = []
     for each in encoder.encoders:
         orders = getattr(each, "ordered_groups", ())
@@ -111,7 +115,7 @@ def _merge_categories(
 ) -> tuple[Sequence[str], Sequence[int]]:
     """Merge ordered categories into bins, or keep only the most frequent of unordered ones.
 
-    Returns the ``names`` and ``coarse_codes`` of a `CoarseColumn`.
+    Returns the names of the new categories, and a list that maps each old code to its new code.
     """
     n_ordered, coarse_codes = len(lowest), np.zeros(1, int)
     if n_ordered > n_bins:
@@ -172,8 +176,8 @@ def _compute_gain(
 ) -> float:
     """Return the cross-validated loss reduction from adding an interaction to the additive model.
 
-    ``cells`` holds each row's combination of categories, and ``halves`` its half (0 or 1). One
-    effect per combination is fitted on each half and evaluated on the other half.
+    For each row, ``cells`` holds its combination of categories and ``halves`` holds its fold (0 or
+    1). One effect per combination is fitted on each fold and evaluated on the other fold.
     """
     at, gain = cells + n_cells * halves, 0.0
     for residuals, hessians, _ in fits:

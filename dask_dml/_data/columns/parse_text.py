@@ -31,19 +31,23 @@ MISSING_MARKS = frozenset((
 ))  # fmt: skip
 TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
 BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
-# Units that may accompany a number. A value with other letters is an identifier, like seat "12A".
+# Units that may appear before or after a number. A value that contains any other letters, such as
+# the seat "12A", is treated as an identifier and not as a number.
 UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR", "kg", "km"}
-# At most this many distinct patterns are counted per column; free text exceeds the limit.
+# `TextSummary` counts at most this many distinct patterns (such as "9,999.99") per column. Without
+# the limit, free text could have one pattern per row.
 _MAX_PATTERNS = 1_000
-# Text longer than this many bytes is never a number or a datetime, and gets "…" as its pattern.
+# Text longer than `MAX_TEXT_BYTES` is never parsed as a number or a datetime. It is replaced by the
+# placeholder `_LONG` before its pattern is computed.
 MAX_TEXT_BYTES, _LONG = 40, "\N{HORIZONTAL ELLIPSIS}"
-# Lookup table from each byte to its pattern byte: digits become 9, and other bytes are unchanged.
+# Lookup table that maps the byte of every digit to "9", and leaves all other bytes unchanged.
 _PATTERN_OF = np.arange(256, dtype=np.uint8)
 _PATTERN_OF[ord("0") : ord("9")] = ord("9")
 _MINUS = "\N{MINUS SIGN}"
-# A leading zero is kept in the pattern only if a digit, a point or a comma follows it.
+# For each byte, whether a leading zero in front of it is kept in the value's pattern. This is true
+# for a digit (already replaced by 9), a point and a comma, as in "01067" and "0.5".
 _AFTER_ZERO = np.isin(np.arange(256), [*b"9.,"])
-# A sign and a unit may take up this many bytes before the first digit.
+# A number's first digit may be preceded by at most this many bytes, for a sign and a unit.
 _BYTES_BEFORE_DIGITS = 5
 # The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
 # leading zero marks an identifier rather than a number, except in two-digit values such as hours.
@@ -57,7 +61,8 @@ _NUMBERS = {
 }
 _PLAIN_NUMBER = re.compile(r"[-+]?([\d.]*([eE][-+]?\d+)?|inf|Infinity)")
 _BESIDE_UNITS = re.compile(rf"[\d\s.,'’+{_MINUS}-]")
-# Characters other than the decimal separator that are kept when Arrow or Python parses a number.
+# The contents of a regex character class: digits, the minus sign, and the letters of exponents and
+# of "Infinity". Before a number is parsed, all other characters but the decimal mark are removed.
 _KEPT = "-0-9eEinftyI"
 _AFTER_SIGN = re.compile(r"^([-+])\s+")
 _ISO_TIME = re.compile(
@@ -65,7 +70,8 @@ _ISO_TIME = re.compile(
     re.ASCII,
 )
 _OFFSET = re.compile(r":\d\d.*(Z|UTC|[+-]\d)")
-# Durations as pandas, Python and ISO 8601 write them. In ISO 8601, "P1M" is a month.
+# Matches durations in the formats of pandas, Python and ISO 8601. The ISO 8601 form must contain a
+# "T", because "P1M" means one month, which has no fixed length.
 _DURATION = re.compile(
     r"-?\d+ days?(,? \+?\d+:\d\d:\d\d(\.\d+)?)?|-?P(\d+D)?T([\d.]+[HMS])+", re.ASCII
 )
@@ -105,19 +111,22 @@ class NumberFormat:
     unit: str = ""
 
 
-# The special format for durations, which are parsed as seconds.
+# A sentinel `NumberFormat` that marks a column of durations, which are parsed into seconds.
 DURATION = NumberFormat("", "duration")
 
 
 @dataclass
 class TextSummary:
-    """The patterns that occur in a text column; ``+`` merges in the summary of later rows.
+    """Counts of the value formats in a text column. ``a + b`` summarises the rows of both.
+
+    A pattern is a value with its digits replaced by 9: "1,234.50" has the pattern "9,999.99".
 
     - ``patterns``: the number of rows per pattern, with surrounding whitespace stripped.
     - ``examples``: one value for each pattern.
-    - ``n_uncounted``: the number of rows whose pattern was too rare to be kept.
-    - ``times``: the number of rows that each datetime format, such as "%d.%m.%Y", parses.
-    - ``ends``: the earliest and latest time in each datetime format, as (microseconds, text).
+    - ``n_uncounted``: the number of rows whose pattern was too rare to be kept in ``patterns``.
+    - ``times``: for each datetime format, such as "%d.%m.%Y", the number of rows that it can parse.
+    - ``ends``: for each datetime format, the earliest and the latest time. Each is a pair of the
+      microseconds since 1970 and the original text.
     """
 
     patterns: Counter[str] = field(default_factory=Counter)
@@ -153,15 +162,16 @@ class TextSummary:
 
 
 def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
-    """Summarise an Arrow string array, ignoring nulls.
+    """Count the digit patterns and datetime formats in an Arrow string array, ignoring nulls.
 
-    If ``text`` holds the distinct values of a column, ``rows`` gives the row count of each.
+    ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
+    of rows in which each value occurs.
     """
     codes, patterns = _encode_patterns(text)
     if rows is not None:
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     counts = np.bincount(codes + 1, rows, len(patterns) + 1)[1:].astype(np.int64)
-    # Null values have the code -1, which indexes the extra entry at the end.
+    # Find the first row of each pattern. Null rows (code -1) write to an unused extra last entry.
     first = np.zeros(len(patterns) + 1, np.intp)
     first[codes[::-1]] = np.arange(len(codes))[::-1]
     # Keep only the most frequent patterns, since free text may have as many patterns as rows.
@@ -199,7 +209,7 @@ def infer_number_format(
     """
     known = summary.known
     units: Counter[str] = Counter()
-    for pattern, n in known.items():  # the unit is what remains after removing the number
+    for pattern, n in known.items():  # a unit is the text left once the number is removed
         units["" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)] += n
     unit = max(units, key=lambda each: (units[each], each), default="")
     if unit not in UNITS:
@@ -226,9 +236,10 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
 
     - Identifiers such as "01067" are not numbers.
     - If every comma is followed by three digits, commas are thousands separators.
-    - The same holds for points, but only if the column also has numbers without a point.
-    - Ambiguous columns give None. The point in "$1.234" alone could be either kind of separator,
-      and "1,2" could be a list of two answers.
+    - If every point is followed by three digits, points are thousands separators, but only if the
+      column also has numbers without a point.
+    - The result is None if the column is ambiguous. For example, the point in "$1.234" could be a
+      decimal or a thousands separator, and "1,2" could be a list of two survey answers.
     """
     if 2 * sum(n for p, n in summary.patterns.items() if _DURATION.fullmatch(p)) > summary.n_known:
         return DURATION
@@ -307,7 +318,11 @@ def _read_durations(text: Any) -> NDArray[np.float64]:
 
 
 def _parse(text: Any, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
-    """Parse text that is known to be numeric, given the distinct ``patterns`` of its values."""
+    """Convert an Arrow array of valid numeric strings to floats.
+
+    ``patterns`` lists the digit patterns that occur in ``text``, such as "9,999.99". They show
+    which characters have to be removed or replaced before the cast.
+    """
     import pyarrow as pa
     from pyarrow import compute
 
@@ -340,12 +355,12 @@ def read_number(text: str, form: NumberFormat) -> float:
 
 
 def has_offset(text: str) -> bool:
-    """Whether a datetime string, or its pattern, includes a UTC offset."""
+    """Whether a datetime string includes a UTC offset. Its digits may have been replaced by 9."""
     return _OFFSET.search(text) is not None
 
 
 def list_patterns(text: Any) -> list[str]:
-    """Return the distinct patterns of an Arrow array of strings."""
+    """Return the distinct digit patterns, such as "9,999.99", in an Arrow array of strings."""
     return _encode_patterns(text)[1]
 
 
@@ -380,7 +395,10 @@ def read_times(text: Any, form: str, zone: str | None = None) -> Times:
 
 
 def read_time(text: str, form: str) -> datetime | None:
-    """Parse one datetime as ISO 8601 or in format ``form``, or else in any unambiguous format."""
+    """Parse one string as a datetime, or return None if it is invalid or ambiguous.
+
+    ISO 8601 is tried first, then the format ``form``, and then all other known formats.
+    """
     text = text.strip()
     parsed = {
         each: _parse_time(text, each)
@@ -405,7 +423,7 @@ def _parse_time(text: str, form: str) -> datetime | None:
 
 
 def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
-    """Return each row's index into the distinct values (-1 for null), and the distinct values."""
+    """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
     encoded = text.dictionary_encode()
     if hasattr(encoded, "combine_chunks"):
         encoded = encoded.combine_chunks()
@@ -414,7 +432,10 @@ def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
 
 
 def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
-    """Return each row's index into the distinct patterns (-1 for null), and those patterns."""
+    """Replace the digits of each string by 9, and factorise the resulting patterns.
+
+    Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
+    """
     import pyarrow as pa
     from pyarrow import compute
 
@@ -438,7 +459,11 @@ def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
 def _keep_leading_zeros(
     patterns: NDArray[np.uint8], characters: NDArray[np.uint8], starts: NDArray[np.int64]
 ) -> None:
-    """Restore, in place, the leading zero in the patterns of values like "01067" and "$0.5"."""
+    """Write leading zeros back into ``patterns``, in which every digit has been replaced by 9.
+
+    For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
+    original bytes of all strings, and ``starts`` holds the offset of each string.
+    """
     at, ends = starts[:-1], starts[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
         has_next = at + 1 < ends
@@ -451,7 +476,7 @@ def _keep_leading_zeros(
 
 
 def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:
-    """Return the decimal separator to parse a pattern or value with, or "" to reject it."""
+    """Choose the decimal separator for parsing a string, or return "" if it cannot be parsed."""
     decimals = _decimals_of(pattern, form.unit)
     if form.decimal in decimals or (is_strict and form.decimal):
         return form.decimal if form.decimal in decimals else ""
@@ -460,7 +485,7 @@ def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> st
 
 
 def _decimals_of(pattern: str, unit: str) -> list[str]:
-    """Return every decimal separator under which a pattern or value is a valid number."""
+    """Return the decimal separators ("." or "," or both) that make a string a valid number."""
     if unit:
         before, _, after = pattern.partition(unit)
         if before.strip(f" +-{_MINUS}") and after.strip():

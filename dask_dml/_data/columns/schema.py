@@ -48,27 +48,29 @@ from dask_dml._data.parse_warnings import (
 from dask_dml._matrix.categorical import coded_row_nbytes
 from dask_dml.errors import DataError
 
-# A column with no usable value in a batch is reported if the probability of that, given the
-# training frequencies of missing values and rare categories, is at most `_UNLIKELY`. Each frequency
-# counts as at least `_RAREST`, so a batch of fewer than five rows is never reported.
+# A column that has no usable value in a whole batch is reported, unless this could happen by chance
+# with a probability above `_UNLIKELY`. The probability is computed from the frequencies of missing
+# values and rare categories in the training data. Frequencies below `_RAREST` are raised to
+# `_RAREST`, so a batch of fewer than five rows is never reported.
 _UNLIKELY, _RAREST = 1e-3, 0.25
 # Each partition reports at most this many distinct invalid values per column.
 _MAX_VALUES = 1_000
-# Key in a partition's `attrs` that holds its index and the total number of partitions.
+# The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _NUMBER = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
 
 
 @dataclass(frozen=True)
 class ColumnSchema:
-    """Properties of a column in the training data that its encoder does not record.
+    """Properties of a training column, against which new data is validated.
 
     - ``missing``: the fraction of rows without a value.
-    - ``rare``: the fraction of rows whose category has no feature of its own.
-    - ``has_unread``: whether some values went unused, for example because they failed to parse.
+    - ``rare``: the fraction of rows whose category was too rare to get its own one-hot feature.
+    - ``has_unread``: whether some values were ignored, for example because they failed to parse.
     - ``is_guess``: whether the decimal separator was guessed.
-    - ``has_offset``: whether times had a UTC offset; None skips this check.
-    - ``is_duration``: whether values were durations rather than numbers; None skips this check.
+    - ``has_offset``: whether the times had a UTC offset. If None, new data is not checked for this.
+    - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
+      not checked for this.
     """
 
     missing: float
@@ -82,9 +84,10 @@ class ColumnSchema:
 def learn_schema(
     choices: Sequence[EncoderChoice], table: TableSummary, notations: Mapping[str, Notation]
 ) -> tuple[list[EncoderChoice], dict[str, ColumnSchema]]:
-    """Return the updated ``choices`` and the schema of each encoded column.
+    """Return a copy of ``choices`` with text formats filled in, and each encoded column's schema.
 
-    Encoders without a text format take one from ``notations``, the formats of the training files.
+    ``notations`` holds the decimal separator or date format that each column had in the training
+    files. It is copied to every encoder that still has the default format.
     """
     adapted, schema = [], {}
     for choice in choices:
@@ -128,13 +131,13 @@ def _is_time(text: str) -> bool:
 
 
 class _Finding(NamedTuple):
-    """The anomalies of one column in one partition.
+    """The problems that were found in one column of one partition.
 
     - ``n_unusable``: the partition's length if no row has a usable value, and otherwise 0.
     - ``n_odd``: the number of rows with an unparsable value or an unseen category.
     - ``values``: the counts of the most frequent values in those ``n_odd`` rows.
-    - ``expected``: the encoder's description of valid input.
-    - ``hint``: a message about a change of unit or time zone since training, or "".
+    - ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
+    - ``hint``: a warning that the unit or time zone has changed since training, or "" if not.
     """
 
     n_unusable: int
@@ -146,9 +149,11 @@ class _Finding(NamedTuple):
 
 @dataclass(frozen=True)
 class BatchCheck:
-    """Validates a batch against the training schema; mismatches warn, or raise if ``raises``.
+    """Validates new data against the schema of the training data.
 
-    ``misread`` holds the mismatches that are known before any row is read; see `reconcile`.
+    A mismatch raises a DataError if ``raises`` is True, and otherwise causes a warning.
+    ``misread`` maps column names to messages about mismatches that are known before any row is
+    read, such as a different decimal separator; see `reconcile`.
     """
 
     schema: Mapping[str, ColumnSchema]
@@ -173,7 +178,10 @@ class BatchCheck:
             findings[encoder.column] = tuple(finding)  # workers send only built-in types
 
     def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
-        """Return a message per mismatched column, given each partition's length and findings."""
+        """Combine the results of `inspect` into one message for each column that has a mismatch.
+
+        ``parts`` holds a pair (number of rows, findings) for each partition.
+        """
         n_rows = sum(n for n, _ in parts)
         messages, is_error = dict(self.misread), bool(self.misread)
         for name in dict.fromkeys(name for _, findings in parts for name in findings):
@@ -214,7 +222,10 @@ def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
 
 
 def _most_frequent(findings: Sequence[_Finding]) -> tuple[str, int]:
-    """Return the most frequent invalid value, and the number of distinct ones (0 if unknown)."""
+    """Return the most frequent invalid value and the number of distinct invalid values.
+
+    The number is 0 if there were too many distinct values to count.
+    """
     values: Counter[str] = Counter()
     for each in findings:
         values.update(each.values)
@@ -231,9 +242,10 @@ def _describe_unread(findings: Sequence[_Finding], n_rows: int) -> str:
 
 
 def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: ColumnSchema) -> str:
-    """Return a message if no row of a column has a usable value, and otherwise "".
+    """Return a warning message if no row of a column has a usable value, and otherwise "".
 
-    The result is also "" if such a batch is plausible by chance, given the training frequencies.
+    There is no warning if this could be chance, given how common missing values and rare categories
+    were in the training data.
     """
     if sum(each.n_unusable for each in findings) < n_rows:
         return ""
@@ -251,7 +263,11 @@ def _describe_unusable(findings: Sequence[_Finding], n_rows: int, schema: Column
 
 
 def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Return a warning text if the values parse but their unit or time zone may have changed."""
+    """Return a warning message if a column's unit or time zone may differ from that in training.
+
+    Examples are durations instead of plain numbers, and times that have gained or lost a UTC
+    offset. Returns "" if there is no such difference.
+    """
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if not (schema.is_duration or isinstance(values, list)) and values.dtype.kind in "biuf":
             return ""
@@ -281,7 +297,8 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
 def _representatives(values: Column, has_text: bool = False) -> list[Any]:
     """Return at least one non-missing value of each Python type in a column.
 
-    A Series of strings gives its patterns (see `parse_text`) if ``has_text``, and otherwise [].
+    A Series of strings is an exception. The result is then its distinct digit patterns, such as
+    "9999-99-99", if ``has_text`` is True, and an empty list otherwise.
     """
     if not isinstance(values, list):
         column = plain_column(values)
@@ -306,8 +323,8 @@ def reconcile(
 ) -> tuple[Any, BatchCheck]:
     """Correct the columns that `read_frame` parsed in a different format than in training.
 
-    Returns the corrected table, and ``check`` with a message in ``misread`` for each column whose
-    decimal separator is in doubt.
+    Returns the corrected table and a copy of ``check``. The copy's ``misread`` field has a message
+    for each column whose decimal separator is in doubt.
     """
     corrected, misread = {}, {}
     for each in encoder.encoders:

@@ -22,29 +22,32 @@ from dask_dml._matrix.statistics import ColumnStatistics
 
 # A column that averages at least this many words per value is free text rather than categorical.
 _FREE_TEXT_WORDS = 3.0
-# Columns whose absolute skewness exceeds this get a logarithm feature. For comparison, the skewness
-# of an exponential distribution is 2.
+# If a column's absolute skewness exceeds this, a log-transformed copy is added as a second feature.
+# For comparison, the skewness of an exponential distribution is 2.
 _SKEWNESS = 2.0
 # A numeric column with at most this many distinct values is also one-hot encoded, since its effect
 # is rarely linear. With only two values, one-hot features would add nothing.
 _FEW_NUMBERS = 10
-# Up to this many distinct strings are parsed to count a column's distinct numbers, since several
-# strings may denote the same number, such as "1" and "1.0".
+# The distinct numbers in a text column are counted only if it has at most this many distinct
+# strings. Counting requires parsing, since strings such as "1" and "1.0" denote the same number.
 _FEW_TEXTS = 100
 _HASHED_WIDTH = 128
 _SECOND = 1 / 86_400  # in days
-# With ``splines=True``, a numeric column gets at most `_MAX_BINS` bins and a datetime column at
-# most `_MAX_PERIODS`. Bins must average at least ``_BIN_ROWS_FACTOR * min_frequency`` rows.
+# With ``splines=True``, a numeric column is split into at most `_MAX_BINS` bins, and a datetime
+# column into at most `_MAX_PERIODS` time intervals. There are fewer if a bin or interval would
+# otherwise hold less than ``_BIN_ROWS_FACTOR * min_frequency`` rows on average.
 _MAX_BINS, _MAX_PERIODS, _BIN_ROWS_FACTOR = 10, 32, 10
-# Above this rank correlation, two time columns advance together, like order and delivery dates.
+# Two datetime columns count as related, like order and delivery dates, if their Spearman
+# correlation exceeds this. One of them is then encoded as its difference from the other.
 _MIN_CORRELATION = 0.5
 # At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
 # would take twice the memory.
 _MAX_MISSING_INDICATORS = 100
 # A column is dropped if its frequent categories cover less than this fraction of its values.
 _MIN_COVERAGE = 0.05
-# A categorical column is reported as free text, or hashed, if its rare values look like free text
-# and make up at least this fraction of its values.
+# A categorical column counts as free text if its rare values are mostly distinct, have several
+# words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
+# option, such a column is either hashed or reported in a warning.
 _FREE_TEXT_FRACTION = 0.2
 
 
@@ -64,7 +67,8 @@ class EncoderOptions:
 class EncoderChoice:
     """The encoder chosen for a column (None if it is dropped), with a human-readable reason.
 
-    ``unread`` describes training values that go unused, for example because they cannot be parsed.
+    ``unread`` is a warning message about training values that the encoder ignores, for example
+    because they cannot be parsed. It is "" if there are none.
     """
 
     column: str
@@ -141,10 +145,11 @@ def _select_time_format(column: ColumnSummary) -> str:
 def _describe_unparsed(
     column: ColumnSummary, n_rows: int, n_given: int, n_read: int, form: str | NumberFormat
 ) -> str | None:
-    """Describe the values that fail to parse in a format: "" if none do, None if too many do.
+    """Return a warning message about the values that cannot be parsed in the format ``form``.
 
-    ``n_given`` rows have a value, and ``n_read`` of them parse. Failures are tolerated if nearly
-    all rows parse, or if most rows and nearly all distinct values parse.
+    The result is "" if all values parse. It is None if so many fail that the format should not be
+    used. Failures are tolerated if nearly all rows parse, or if most rows and nearly all distinct
+    values parse. ``n_given`` is the number of rows with a value, and ``n_read`` of them parse.
     """
     if n_read == 0 or 2 * n_read <= n_given:
         return None
@@ -157,8 +162,8 @@ def _describe_unparsed(
     else:
         is_unread = np.isnat(parse_text.read_times(text, form))
     unread = text.filter(is_unread).to_pylist()
-    # Numbers are not counted if they have many distinct values. If the counts do not cover all
-    # parsed rows, assume `_FEW_TEXTS` further distinct values.
+    # `category_counts` omits numbers if there are many distinct ones. So if it covers fewer rows
+    # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
     n_distinct = len(names) if column.category_counts.total() >= n_read else _FEW_TEXTS + len(names)
     if n_read < NEARLY_ALL * n_given and len(unread) > (1.0 - NEARLY_ALL) * n_distinct:
         return None
@@ -168,7 +173,7 @@ def _describe_unparsed(
 
 
 def _reason(first: str, others: Mapping[str, int]) -> str:
-    """Append the non-zero row counts in ``others`` to a reason, as in "...; 12 missing"."""
+    """Join ``first`` and the non-zero counts in ``others``, as in "5 categories; 12 missing"."""
     return "; ".join([first, *(f"{n:,} {what}" for what, n in others.items() if n)])
 
 
@@ -195,7 +200,7 @@ def _choose_time(
         column.zone,
         first,
         center,
-        days.deviation or days.maximum - days.minimum,  # the sample's deviation may be 0
+        days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
         {part: values for part, values in parts.items() if part != DAY_OF_MONTH},
         n_missing > 0,
         form,
@@ -214,11 +219,11 @@ def _choose_time(
 
 
 def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
-    """Encode a time column that is correlated with another as the interval between the two.
+    """Encode each datetime column that is correlated with another as the difference of the two.
 
-    Otherwise the calendar features of the two would be nearly collinear, but have different
-    training periods. The interval starts at the column with the fewest missing values, which keeps
-    all its calendar features. Ties go to the column with the shortest training period.
+    Otherwise the calendar features of both columns would be nearly collinear, yet cover different
+    date ranges. The column with the fewest missing values serves as the reference, and keeps all
+    its calendar features. In a tie, the column with the shortest date range is the reference.
     """
     by_column = {each.column: each for each in choices}
     times = [
@@ -256,13 +261,20 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
 
 
 def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
-    """Whether two time columns are correlated; rank correlation is robust to placeholder dates."""
+    """Whether two datetime columns, given in days, are positively correlated.
+
+    We use the rank correlation because it is robust to placeholder dates such as 9999-12-31.
+    """
     both = pd.DataFrame({"first": first, "second": second}).dropna()
     return bool(both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1] > _MIN_CORRELATION)
 
 
 def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list[int]:
-    """Split a time span into equal periods, and return the start of each as an offset in days."""
+    """Split a column's date range into intervals of equal length.
+
+    Returns the start of each interval, in days after the earliest date. The list is empty if there
+    would be only one interval.
+    """
     n_days = int(np.floor(days.maximum) - np.floor(days.minimum)) + 1
     max_periods = min(_MAX_PERIODS, days.n_finite // (_BIN_ROWS_FACTOR * options.min_frequency))
     periods = range(0, n_days, math.ceil(n_days / max(max_periods, 1)))
@@ -327,14 +339,14 @@ def _choose_number(
 
 
 def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
-    """Group ordered categories into bins of roughly equal frequency; return each one's bin."""
+    """Return a bin index for each ordered category, so that the bins have similar total counts."""
     middles = np.cumsum(counts) - counts / 2
     bins = np.floor(middles * (n_bins / counts.sum()))
     return np.unique(bins, return_inverse=True)[1]
 
 
 def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions) -> list[float]:
-    """Compute quantile bin edges, rounded to about a hundredth of their span."""
+    """Compute quantile bin edges, rounded to about 1 % of the distance between the outer edges."""
     values, counts = np.unique(sample, return_counts=True)
     n_bins = min(_MAX_BINS, len(sample) // (_BIN_ROWS_FACTOR * options.min_frequency))
     bins = assign_to_bins(counts, max(n_bins, 1))
@@ -385,14 +397,16 @@ def _choose_categories(
     if len(counts) == 1 and not n_missing and not column.n_uncounted:
         return EncoderChoice(name, None, f"always {next(iter(counts))!r}")
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
-    # Values spelled "other" or "missing" are merged into the encoder's categories of those names.
+    # Values that are literally "other" or "missing" get no category of their own. They share the
+    # categories of those names that the encoder uses for rare and for missing values.
     kept = [
         each
         for each, n in ordered[: options.max_categories]
         if n >= options.min_frequency and each not in (OTHER, MISSING)
     ]
     n_other = n_known - sum(counts[each] for each in kept)
-    # Only rare values count towards the words per value, since frequent ones ("none") are short.
+    # To detect free text, we average the number of words over the rare values only. Frequent
+    # values, such as "none", tend to be short even in a column of free text.
     n_rare = n_other - column.n_uncounted
     n_rare_words = column.n_words - sum(counts[each] * len(each.split()) for each in kept)
     has_words = n_rare_words >= _FREE_TEXT_WORDS * max(n_rare, 1)

@@ -43,25 +43,31 @@ from dask_dml._matrix.sampling import choose_rows, rank_rows
 from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml.errors import DataError
 
-# The random sample holds about `_SAMPLE_VALUES` values (16 MB), within the row limits below. With
-# 99 % probability, the rank error of a quantile is below 2 % with `_MIN_SAMPLE_ROWS` rows, and
-# below 0.5 % with `_MAX_SAMPLE_ROWS` rows.
+# Quantiles are estimated from a random sample of about `_SAMPLE_VALUES` cells (16 MB), which has
+# between `_MIN_SAMPLE_ROWS` and `_MAX_SAMPLE_ROWS` rows. With 99 % probability, the rank error of a
+# quantile is below 2 % for the smallest sample, and below 0.5 % for the largest.
 _SAMPLE_VALUES = 2**21
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
 # At most this many categories are counted per column. Models use at most a few thousand.
 MAX_COUNTED_CATEGORIES = 50_000
-# About this many values are probed to decide whether counting all distinct values is worthwhile.
+# Before all distinct values of a numeric column are counted, a subsample of about this many rows is
+# checked. The full count is skipped if the subsample already has too many distinct values.
 _PROBE_ROWS = 1000
-# Numeric columns with up to this many distinct values get value counts too, as they may be codes.
+# A numeric column with at most this many distinct values also gets value counts, because its
+# numbers may be category codes.
 _MAX_COUNTED_NUMBERS = 100
 _NO_ROWS = ColumnStatistics()
-# The dtype of sampled text. An object array would take four times the memory.
+# The dtype for the strings in the random sample. An object array would take four times the memory.
 _TEXT = np.dtypes.StringDType(na_object=None)
 
 
 @dataclass(frozen=True)
 class Calendar:
-    """Statistics of datetimes in days since 1970, and the distinct values of each date part."""
+    """Summary statistics of a datetime column.
+
+    - ``days``: the mean, range and other statistics of the times, measured in days since 1970.
+    - ``parts``: the values that occur for each date component, such as "month" or "weekday".
+    """
 
     days: ColumnStatistics = _NO_ROWS
     parts: dict[str, set[int]] = field(default_factory=dict)
@@ -82,15 +88,15 @@ class Calendar:
 
 @dataclass
 class ColumnSummary:
-    """Summary statistics of one column; ``+`` merges in the summary of later rows.
+    """Summary statistics of one column. ``a + b`` summarises the rows of both.
 
-    - ``type``: the result of `type_of`, or "" if all values are missing.
+    - ``type``: a type name from `type_of`, such as "float", or "" if all values are missing.
     - ``n_infinite``: the number of infinite values, which ``n_missing`` does not include.
     - ``numbers``, ``times``: statistics of the finite numbers and of the datetimes.
     - ``is_id_like``: whether values are unique within each partition and, if numeric, integers.
-    - ``text``: the patterns of text values, including numbers and datetimes stored as text.
+    - ``text``: counts of the formats of text values, used to detect numbers and dates in text.
     - ``category_counts``: rows per category; empty for a numeric column with many distinct values.
-    - ``n_uncounted``: the number of rows whose category was too rare to be kept.
+    - ``n_uncounted``: the number of rows whose category was too rare for ``category_counts``.
     - ``n_words``: the total number of words in the rows that ``category_counts`` covers.
     - ``target``: target statistics per category, or None; see `target_sums`.
     """
@@ -134,15 +140,16 @@ class ColumnSummary:
 
 @dataclass
 class TableSummary:
-    """Column summaries and a random sample of a table; ``+`` merges in the summary of later rows.
+    """Column summaries and a random sample of a table. ``a + b`` summarises the rows of both.
 
     - ``partitions``: the length of each partition.
-    - ``complete``: the number of rows without missing values in each partition.
-    - ``ranks``: the random rank of each sampled row. The rows with the smallest ranks are sampled.
-    - ``sample``: each column's values in the sampled rows, as floats, datetimes, or strings and
-      None. Columns of categorical dtype are all NaN.
-    - ``sampled_rows``: the sampled rows unconverted, indexed by their target. It is None if there
-      is no target, or if value counts were requested.
+    - ``complete``: for each partition, the number of rows that have no missing value.
+    - ``ranks``: the random sort key of each sampled row. Every row of the table gets such a key,
+      and the rows with the smallest keys form the sample.
+    - ``sample``: each column's values in the sampled rows, as floats, datetimes or strings (None if
+      missing). For a column of categorical dtype, the entry is all NaN.
+    - ``sampled_rows``: the sampled rows in their original dtypes, with the target values as the
+      index. It is None if there is no target, or if value counts were requested.
     """
 
     partitions: tuple[int, ...]
@@ -188,13 +195,13 @@ class TableSummary:
         return statistics.with_weight(column.numbers.n_finite + n_in_text)
 
     def times(self, name: str, form: str) -> Calendar:
-        """Return a column's datetime statistics, including text in ``form`` or ISO 8601."""
+        """Return a column's datetime statistics, parsing any text as ``form`` or as ISO 8601."""
         column = self.columns[name]
         n_in_text = sum(column.text.times[each] for each in {form, ISO})
         if not n_in_text:
             return column.times
-        # Add the earliest and latest time, which the sample may lack. Otherwise training rows
-        # beyond the sample's range would be treated as outside the training period.
+        # The random sample may lack the earliest and the latest time, so we add them. Otherwise
+        # some training rows would later be treated as outside the training data's date range.
         ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
         values = _join(self.sample[name], np.array(ends, _TEXT))
         times = read_times(_as_series(values), column.zone, form)
@@ -214,7 +221,10 @@ def _as_series(sample: NDArray[Any]) -> pd.Series[Any]:
 
 
 def _join(first: NDArray[Any], second: NDArray[Any]) -> NDArray[Any]:
-    """Concatenate two samples, whose dtypes differ if the column is text in only one partition."""
+    """Concatenate two samples of a column, as an object array if their dtypes differ.
+
+    The dtypes differ if the column is text in one partition but not in the other.
+    """
     if first.dtype != second.dtype:
         first, second = first.astype(object), second.astype(object)
     return np.concatenate([first, second])
@@ -242,7 +252,7 @@ def summarise_table(
 
 
 def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
-    """Sum ``summarise(part, number, y=...)`` over the partitions of a DataFrame in one pass."""
+    """Call ``summarise(partition, index, y=...)`` on every partition, and add up the results."""
     task = delayed(_summarise_partition, pure=False)
     pairs = enumerate(pair_partitions(frame, y))
     return run_sum([task(summarise, part, i, y_part) for i, (part, y_part) in pairs], is_local)
@@ -274,9 +284,10 @@ def summarise_frame(
 
     - ``counted``: columns that get value counts even if they have many distinct numbers or times.
     - ``columns``: the columns to summarise, in order. The default is all columns.
-    - ``y``: the target. If ``counted`` is empty, it becomes the index of ``sampled_rows``.
-    - ``groups``: each row's group for cross fitting. If it is given along with ``y``, each column
-      in ``counted`` gets target statistics per category and group.
+    - ``y``: the target. If ``counted`` is empty, the result's ``sampled_rows`` are indexed by it.
+    - ``groups``: the random group of each row, from which folds for cross fitting are built. If
+      both ``groups`` and ``y`` are given, each column in ``counted`` gets target statistics per
+      category and group.
     """
     release_unused_memory()
     if absent := [name for name in columns or () if name not in frame.columns]:
@@ -309,8 +320,8 @@ def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
 def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
     """Assign an id to each row of a partition, matching its position in the table if possible.
 
-    The index is used if it consists of increasing integers and does not restart at 0 in this
-    partition. Otherwise the ids come from a range that is reserved for the partition.
+    The ids are the index values, provided that they are increasing integers and do not restart at
+    0 in a later partition. Otherwise the ids come from a range that is reserved for this partition.
     """
     if index.dtype.kind in "iu" and index.is_monotonic_increasing and index.is_unique:
         numbers: NDArray[np.int64] = index.to_numpy(np.int64)
@@ -337,7 +348,8 @@ def _summarise_column(
         from pyarrow import compute
 
         text = as_text(column.iloc[rows])
-        # Text over `MAX_TEXT_BYTES` is never parsed, so keep just enough to show it is too long.
+        # Text longer than `MAX_TEXT_BYTES` is never parsed, so we truncate it to save memory. The
+        # one extra character ensures that a truncated value is still recognised as too long.
         sample = compute.utf8_slice_codeunits(text, 0, parse_text.MAX_TEXT_BYTES + 1)
         return summary, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
     if kind == TIME:
@@ -352,7 +364,8 @@ def _summarise_column(
     known = numbers[np.isfinite(numbers)]
     summary.n_infinite = int(np.isinf(numbers).sum())
     summary.numbers = value_statistics(known)
-    # Counting distinct values costs more than the moments, so probe a small subsample first.
+    # Counting distinct values is slower than computing the mean and variance, so we first check on
+    # a small subsample whether the column has few enough of them.
     few = known[:: max(len(known) // _PROBE_ROWS, 1)]
     n_distinct = len(np.unique(few))
     if not summary.category_counts and n_distinct <= _MAX_COUNTED_NUMBERS:
@@ -377,7 +390,7 @@ def _count_categories(
     if len(kept) > MAX_COUNTED_CATEGORIES:
         kept = np.sort(np.argsort(-counts, kind="stable")[:MAX_COUNTED_CATEGORIES])
     for name, count in zip(text.take(kept).to_pylist(), counts[kept].tolist(), strict=True):
-        summary.category_counts[name] += count  # names can collide in a column of mixed types
+        summary.category_counts[name] += count  # 1 and "1" have the same name, so counts add up
     summary.n_uncounted = int(counts.sum()) - summary.category_counts.total()
     summary.n_words = sum(n * len(name.split()) for name, n in summary.category_counts.items())
     return text, counts

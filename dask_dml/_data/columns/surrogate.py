@@ -1,12 +1,13 @@
-"""Surrogate samples: small tables, built from a summary, on which transformers are fitted.
+"""Surrogate samples: small tables that have the same column statistics as a large table.
 
-A transformer passes its transformed surrogate sample on to the next pipeline step, which can then
-be fitted without another pass over the data. The sample is passed on only if the next step would
-learn the same from it as from another pass, which holds in three cases:
+A transformer is fitted on a surrogate sample, transforms it, and passes the result to the next
+pipeline step. That step can then be fitted without another pass over the data. The sample is passed
+on only if fitting on it gives the same result as another pass would, which holds in three cases:
 
-- An element-wise function preserves the counts of a column whose distinct values are all known.
-- An affine function, which may also impute missing values, maps the moments and the range exactly.
-- Any row-wise function can be applied to a sample that contains all rows.
+- The transform is element-wise, and all distinct values of the column and their counts are known.
+- The transform is affine, apart from imputing missing values, so the mean, variance and range of
+  its output are known exactly.
+- The sample contains all rows of the table, so any row-wise transform can be applied to it.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from dask_dml.errors import DataError
 
 
 class ColumnValues(NamedTuple):
-    """One column of a `SurrogateSample`."""
+    """A compact stand-in for one column of a large table: weighted values and a random sample."""
 
     values: NDArray[Any]
-    counts: NDArray[np.float64]  # the number of rows that each value represents
+    counts: NDArray[np.float64]  # how many rows of the table each entry of `values` stands for
     is_counted: bool  # whether `values` holds all distinct values of the column
     sample: NDArray[Any]
 
@@ -49,16 +50,18 @@ class ColumnValues(NamedTuple):
 class SurrogateSample(pd.DataFrame):
     """A small DataFrame that has the same column statistics as a large table.
 
-    The first ``n_sampled`` rows are a random sample of the table's ``n_rows`` rows. The remaining
-    rows hold weighted values that represent each column.
+    It has two sections. The first ``n_sampled`` rows are a random sample of the table's ``n_rows``
+    rows. The remaining rows list representative values of each column, and each of these values has
+    a weight.
 
     - ``is_whole``: whether the random sample is the entire table.
-    - ``counts``: the weight of each weighted value, as a number of rows.
-    - ``is_counted``: for each column, whether the weighted values are all of its distinct values.
+    - ``counts``: the weights, that is, how many rows each representative value stands for.
+    - ``is_counted``: for each column, whether all its distinct values are listed.
     - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
       values is represented by its most frequent ones.
-    - ``targets``: the target statistics of each column, if there is a target. Their ``level`` is
-      the index of a category among the weighted values, or -1 for any other category.
+    - ``targets``: each column's target statistics per category, if there is a target. The ``level``
+      column of these statistics holds a category's position in the list of representative values,
+      or -1 for a category that is not listed.
     """
 
     _metadata = [  # noqa: RUF012 (pandas defines this attribute)
@@ -80,7 +83,7 @@ class SurrogateSample(pd.DataFrame):
     def of_columns(
         cls, names: pd.Index[Any], columns: Sequence[ColumnValues], n_rows: int
     ) -> SurrogateSample:
-        """Build a surrogate sample from columns whose random samples have the same length."""
+        """Assemble a `SurrogateSample` from columns whose ``sample`` arrays are equally long."""
         n_values = max(len(column.values) for column in columns)
         values, counts = {}, {}
         for name, column in zip(names, columns, strict=True):
@@ -103,7 +106,7 @@ class SurrogateSample(pd.DataFrame):
 
     @classmethod
     def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> SurrogateSample:
-        """Build a surrogate sample that contains all rows of a small numeric table."""
+        """Build a `SurrogateSample` that contains all rows of a small numeric table."""
         columns = [ColumnValues(values, np.ones(len(rows)), True, values) for values in rows.T]
         surrogate = cls.of_columns(names, columns, len(rows))
         surrogate.is_whole = True
@@ -113,7 +116,10 @@ class SurrogateSample(pd.DataFrame):
     def of_summary(
         cls, summary: TableSummary, source: pd.DataFrame, was_counted: bool
     ) -> SurrogateSample:
-        """Build a surrogate sample from a table's summary; ``source`` provides the dtypes."""
+        """Build a small stand-in for a table from its summary statistics.
+
+        ``source`` is a DataFrame that provides the column names and dtypes.
+        """
         if not (summary.n_rows and len(source.columns)):
             raise DataError(
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
@@ -123,8 +129,8 @@ class SurrogateSample(pd.DataFrame):
         columns = [_describe(summary, str(name), dtype, was_counted) for name, dtype in types]
         surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
         surrogate.was_counted = was_counted
-        # Non-numeric columns are sampled from their counts, independently of the other columns, so
-        # only an all-numeric sample can hold the actual rows of the table.
+        # The sample of a non-numeric column is generated from its value counts, independently of
+        # the other columns. So the sampled rows are real rows only if all columns are numeric.
         surrogate.is_whole = surrogate.n_sampled == surrogate.n_rows and all(
             column.values.dtype.kind in "biuf" and not np.isnan(summary.sampled(str(name))).all()
             for name, column in zip(source.columns, columns, strict=True)
@@ -142,13 +148,13 @@ class SurrogateSample(pd.DataFrame):
     def side_by_side(
         cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: Any
     ) -> SurrogateSample:
-        """Horizontally stack the surrogate samples of numeric tables that have the same rows."""
+        """Join the columns of several numeric `SurrogateSample` objects for the same rows."""
         n_sampled, columns = min(part.n_sampled for part in parts), []
         for part in parts:
             sample, values = part.sampled_rows.to_numpy(dtype), part.counted.to_numpy(dtype)
             if (
                 part.n_sampled > n_sampled
-            ):  # evenly spaced quantiles keep the distribution and range
+            ):  # shrink it to evenly spaced quantiles, which keep its distribution and range
                 ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
                 sample = np.sort(sample, axis=0)[ranks]
             counts = part.selected_counts.to_numpy()
@@ -158,9 +164,10 @@ class SurrogateSample(pd.DataFrame):
         return surrogate
 
     def derive(self, values: Any, columns: list[int], names: pd.Index[Any]) -> SurrogateSample:
-        """Return the surrogate sample of an element-wise transform of this table.
+        """Wrap the output of an element-wise transform of this sample in a new `SurrogateSample`.
 
-        ``values`` are the transformed rows, and ``columns[j]`` is the input column of output ``j``.
+        ``values`` are the transformed rows. Output column ``j`` was computed from input column
+        ``columns[j]``, and inherits its weights.
         """
         surrogate = SurrogateSample(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
         surrogate.counts = self.selected_counts.take(columns, axis=1).set_axis(names, axis=1)
@@ -174,7 +181,8 @@ class SurrogateSample(pd.DataFrame):
     def rounded(self) -> SurrogateSample:
         """Return a copy whose values are marked as inexact because of rounding.
 
-        Categorical encoders need the exact distinct values, so they will make their own pass.
+        A categorical encoder needs the exact distinct values. When it receives such a copy, it
+        therefore reads the full data instead.
         """
         surrogate = self.copy(deep=False)
         surrogate.is_counted, surrogate.was_counted = self.is_counted & False, False
@@ -182,18 +190,18 @@ class SurrogateSample(pd.DataFrame):
 
     @property
     def has_moments(self) -> bool:
-        """Whether the counts of every numeric column cover all rows."""
+        """Whether `moments` is exact: in every numeric column, the weights sum to ``n_rows``."""
         is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
         return bool(np.all(self.selected_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
 
     @property
     def selected_counts(self) -> pd.DataFrame:
-        """`counts`, restricted to the columns that remain after a column selection."""
+        """The weights in `counts`, without any columns that were dropped from this DataFrame."""
         return self.counts[self.columns]
 
     @property
     def selected_is_counted(self) -> pd.Series[bool]:
-        """`is_counted`, restricted to the columns that remain after a column selection."""
+        """The flags in `is_counted`, without any columns that were dropped from this DataFrame."""
         return self.is_counted[self.columns]
 
     @property
@@ -203,11 +211,11 @@ class SurrogateSample(pd.DataFrame):
 
     @property
     def counted(self) -> SurrogateSample:
-        """The rows after the random sample: each column's values, weighted by `counts`."""
+        """The rows that list each column's representative values; `counts` holds their weights."""
         return self.iloc[len(self) - len(self.counts) :]
 
     def totals(self, column: int) -> pd.Series[float]:
-        """Return the row count of each distinct value of a column, by value with NaN last."""
+        """Return the number of rows per distinct value of a column, sorted by value (NaN last)."""
         counts = self.selected_counts.iloc[:, column]
         values = pd.Series(self.counted.iloc[:, column].to_numpy())
         return counts.groupby(values, dropna=False).sum()
@@ -225,10 +233,10 @@ class SurrogateSample(pd.DataFrame):
 
 
 def make_summariser(table: FrameEncoding, counts: bool) -> Any:
-    """Return the per-partition function that `sum_partitions` needs to build a surrogate sample.
+    """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
-    ones, and aggregates the target per value.
+    ones, and computes target statistics for each value.
     """
     return bind_converter(partial(_summarise, table.columns, counts), table.converter)
 
@@ -249,7 +257,7 @@ def _summarise(
 
 
 def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> ColumnValues:
-    """Build the weighted values and the random sample that represent one column."""
+    """Build a compact stand-in for one column from the table's summary statistics."""
     column, sampled_rows = summary.columns[name], summary.sampled(name)
     n_known = summary.n_rows - column.n_missing
     is_counted = column.category_counts.total() + column.n_infinite >= n_known
@@ -258,8 +266,8 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
     if is_numeric and not is_counted and not (was_counted and column.category_counts):
         values, counts = _match_moments(column.numbers)
     elif column.times.days.n_finite and not column.category_counts:
-        # A datetime column is represented by one date string, which scikit-learn rejects as
-        # non-numeric.
+        # A single date string stands in for a datetime column. That is enough to make scikit-learn
+        # reject the column as non-numeric.
         values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
         counts = np.array([float(n_known)])
     else:
@@ -278,7 +286,7 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
         sample = _repeat_by_counts(values, counts, len(sampled_rows))
         if pd.isna(sample).all() and len(known[0]):  # nearly all values are missing
             sample = _repeat_by_counts(*known, len(sampled_rows))
-        if has_numbers:  # order the values like the sampled rows, to preserve correlations
+        if has_numbers:  # copy the real sample's rank order, to keep correlations between columns
             sample[np.argsort(sampled_rows, kind="stable")] = np.sort(sample)
     else:
         sample[np.nanargmin(sample)] = np.nanmin(values)
@@ -293,7 +301,7 @@ def _match_moments(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDAr
     and the weights are chosen to match the mean and variance. By the Bhatia-Davis inequality
     (2000), the second point is never below the minimum.
     """
-    if not numbers.minimum < numbers.mean < numbers.maximum:  # constant, up to rounding error
+    if not numbers.minimum < numbers.mean < numbers.maximum:  # the column is (nearly) constant
         return np.array([numbers.maximum, numbers.minimum]), np.array(
             [float(numbers.n_finite), 0.0]
         )

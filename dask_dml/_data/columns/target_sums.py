@@ -24,9 +24,10 @@ from dask_dml._data.dtypes import as_text, factorise, plain_values
 from dask_dml._matrix.statistics import Moments
 from dask_dml.errors import DataError
 
-# Samples are assigned to this many random groups, which are combined into folds for cross fitting.
+# For cross fitting, each sample is assigned at random to one of this many groups. Each fold is then
+# a union of groups.
 N_GROUPS = 10
-# Name of the temporary column that holds the group of each training sample.
+# Name of the temporary column that holds each training sample's group for cross fitting.
 GROUP_COLUMN = "\0group"
 # A numeric target with more distinct values than this, or with non-integer values, is continuous.
 MAX_TARGET_CLASSES = 100
@@ -36,7 +37,7 @@ _KEYS = ["level", "group", "label"]
 
 
 def get_moments(sums: pd.DataFrame) -> Moments:
-    """Return the moments of the target, with one entry for each row of ``sums``."""
+    """Return the target's count, mean and sum of squared deviations for each row of ``sums``."""
     return Moments(*(sums[name].to_numpy() for name in ("n", "mean", "scatter")))
 
 
@@ -64,7 +65,11 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
 
 
 def describe_target(y: NDArray[Any], groups: NDArray[np.int64]) -> pd.DataFrame:
-    """Return target statistics with a row per sample: group, label, n=1, mean=y, scatter=0."""
+    """Return a table with one row of target statistics per sample, ready to be aggregated.
+
+    Each row has the sample's ``group`` and class ``label``, a count ``n`` of 1, a ``mean`` equal to
+    its target value, and a ``scatter`` (sum of squared deviations) of 0.
+    """
     refuse_missing(y, "y")
     is_number = y.dtype.kind in "biuf"
     is_continuous = is_number and (np.any(y % 1.0) or len(pd.unique(y)) > MAX_TARGET_CLASSES)
@@ -81,7 +86,7 @@ def describe_target(y: NDArray[Any], groups: NDArray[np.int64]) -> pd.DataFrame:
 def sum_by_category(
     column: pd.Series[Any], target: pd.DataFrame, counted: Collection[str]
 ) -> pd.DataFrame:
-    """Aggregate the output of `describe_target` by the categories of a column."""
+    """Aggregate per-sample target statistics (see `describe_target`) by a column's categories."""
     codes, categories = factorise(column)
     sums = _add_up(target.assign(level=codes))
     names = pd.Series([*as_text(categories).to_pylist(), None], dtype="str")
@@ -90,7 +95,10 @@ def sum_by_category(
 
 
 def add_sums(parts: Sequence[pd.DataFrame], counted: Collection[str]) -> pd.DataFrame:
-    """Merge the target statistics of several partitions, pooling categories not in ``counted``."""
+    """Merge the target statistics of several partitions.
+
+    All categories that are not in ``counted`` are combined into one placeholder category.
+    """
     sums = pd.concat(parts, ignore_index=True)
     is_other = sums["level"].notna() & ~sums["level"].isin([*counted])
     sums["level"] = sums["level"].mask(is_other, _OTHERS)
@@ -110,9 +118,9 @@ def _add_up(sums: pd.DataFrame) -> pd.DataFrame:
 
 
 def index_categories(sums: pd.DataFrame, counted: Collection[str], n_values: int) -> pd.DataFrame:
-    """Replace each category by its index in ``counted``, or by -1 if it is not there.
+    """Replace the category names in ``sums["level"]`` by their positions in ``counted``.
 
-    Missing values get the last index, ``n_values - 1``.
+    Categories that are not in ``counted`` get -1, and missing values get ``n_values - 1``.
     """
     positions = pd.Series(range(len(counted)), pd.Index([*counted], dtype="str"))
     indices = sums["level"].map(positions).fillna(-1)

@@ -43,8 +43,9 @@ PART_BYTES = 48 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES, _HEAD_ROWS = 2**20, 100
 _SEPARATORS = (",", ";", "\t", "|")
-# These leading bytes identify encodings that are not ASCII-compatible. The utf-16-le and utf-16-be
-# patterns are for files without a byte order mark, and assume a Latin letter as first character.
+# Patterns for the first bytes of a file, which identify encodings that are not ASCII-compatible.
+# The utf-16-le and utf-16-be patterns are for files without a byte order mark. They assume that the
+# first character is a Latin letter.
 _ENCODING_SIGNATURES = {
     re.compile(rb"\xff\xfe\0\0"): "utf-32",
     re.compile(rb"\xff\xfe|\xfe\xff"): "utf-16",
@@ -66,7 +67,7 @@ class CsvPart:
     - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
       ``end`` of None means the end of the file.
     - ``is_seekable``: False if the file must be read from the beginning.
-    - ``note``: the first line of any preamble before the header.
+    - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
     """
 
     file: File
@@ -85,7 +86,7 @@ class CsvPart:
 
 
 def read_head(file: File, options: CsvOptions) -> CsvPart:
-    """Detect a file's encoding, separator and header, and return all of its rows as one part."""
+    """Detect a file's encoding, separator and header; return a `CsvPart` for the whole file."""
     if file.path.lower().endswith(".zip"):
         _check_archive(file)
     with file.open("infer") as stream:
@@ -155,7 +156,9 @@ def _plain_lines(text: str) -> bytes:
 
 
 def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]]:
-    """Return the number of preamble rows, and the first rows starting with the header.
+    """Parse the start of a CSV file, and skip any preamble before the header.
+
+    Returns the number of skipped rows, and a list of the header and the rows that follow it.
 
     Preamble rows, such as a title or a blank line, fill only a few cells. They are skipped only
     if the next row looks like a header: it fills every cell and has no numbers other than years.
@@ -179,10 +182,10 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
 
 
 def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
-    """Score a candidate separator; higher is better.
+    """Score a candidate separator by the ``rows`` that it produces; higher is better.
 
-    In order of priority, it should give several columns, rows of a consistent width, no preamble,
-    and as many columns as possible.
+    The criteria, in order of priority, are: more than one column, the same number of fields in
+    every row, no skipped rows before the header (``n_notes``), and as many columns as possible.
     """
     n_names = len(rows[0]) if rows else 0
     widths = {len(row) for row in rows[1:]}
@@ -190,7 +193,7 @@ def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, b
 
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
-    """Split a file into parts by its size, without reading it."""
+    """Split a file into byte ranges of about `PART_BYTES`, without reading it."""
     n_bytes = whole.file.filesystem.size(whole.file.path) or 0
     if n_bytes <= PART_BYTES or not whole.is_seekable:
         return [whole]
@@ -234,8 +237,8 @@ def _cut(whole: CsvPart, stream: Any) -> Iterator[tuple[CsvPart, bytes]]:
         return
     start, size, n_bytes = whole.start, PART_BYTES, stream.seek(0, 2)
     while True:
-        # Locate the end of the line first, so that one read suffices. Appending the rest of the
-        # line to `content` would copy the whole buffer, which takes longer than parsing it.
+        # Find the end of the part's last line first, so that a single read suffices. Appending the
+        # rest of that line afterwards would copy the whole buffer, which is slower than parsing it.
         end = min(_next_line_start(stream, start + size), n_bytes)
         stream.seek(start)
         content = stream.read(end - start)
@@ -285,8 +288,8 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
     delimiting: list[int] = []
     for at, is_possible in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
         is_inside = len(delimiting) % 2
-        # A quote right after another quote reopens the field only if the earlier quote closed it.
-        # That is the case for an escaped quote, as in "say ""hi""".
+        # In an escaped quote, as in "say ""hi""", we treat the first quote as closing the field and
+        # the second as reopening it. A quote that follows a literal quote does not open a field.
         is_pair = content[at - 1] == ord('"') and delimiting[-1:] != [at - 1]
         if is_inside or (is_possible and not is_pair):
             delimiting.append(at)
@@ -331,7 +334,7 @@ def _read_content(part: CsvPart, stream: Any) -> bytes:
 
 
 def _as_utf8(content: bytes, part: CsvPart) -> bytes:
-    """Convert the output of `_read_content` to the UTF-8 text of the part.
+    """Convert the raw bytes from `_read_content` to UTF-8, keeping only those of ``part``.
 
     Raises UnicodeDecodeError if the content is not in the part's encoding.
     """

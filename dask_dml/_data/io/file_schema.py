@@ -52,8 +52,8 @@ _PASS_FORMAT = "pass format='csv', format='parquet' or format='svmlight'"
 # Hive, Spark and pandas use this directory name for rows whose partition value is missing.
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
-# Files with these names may contain data even though their suffix is not in `SUFFIXES`, so
-# skipping them triggers a warning.
+# This matches the names of files that may contain data although their suffix is not in `SUFFIXES`.
+# Such files are skipped with a warning when a directory is read.
 _MAY_HOLD_ROWS = re.compile(
     r"(?!readme|licen[cs]e|notes?\b)"
     r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
@@ -62,9 +62,11 @@ _MAY_HOLD_ROWS = re.compile(
 )
 # Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
 _FLOAT_DIGITS, _INTEGER_DIGITS = 15, 18
-# A text column triggers a warning if at least this fraction of its values are numbers or dates.
+# If a column stays text although at least this fraction of its values are numbers or dates, the
+# user is warned.
 _MOSTLY = 0.5
-# This matches ranges such as "2-10", "100+", "3 or more" and "<5", which are not missing values.
+# This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
+# we must not suggest treating them as missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 
@@ -230,8 +232,9 @@ class CsvOptions:
 
     - ``categorical``: columns of categories or labels, which are never parsed as dates and never
       trigger a warning.
-    - ``as_text``: columns that skip type inference.
-    - ``known_decimals``: each column's decimal mark in training, used if its values are ambiguous.
+    - ``as_text``: columns that are read as text, without type inference.
+    - ``known_decimals``: the decimal mark that each column had in the training data. It is used if
+      the column's values are ambiguous.
     - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
     """
 
@@ -264,7 +267,10 @@ class CsvOptions:
                 raise IngestError(f"encoding: {error}; try 'utf-8' or 'cp1252'") from error
 
     def require_defaults(self, kind: str) -> None:
-        """Raise an error if the user set an option for a ``kind`` of source other than CSV."""
+        """Raise IngestError if any CSV option is set. Call this for sources that are not CSV.
+
+        ``kind`` names the type of the source in the error message.
+        """
         if replace(self, na_values=tuple(self.na_values)) != CsvOptions():
             raise IngestError(
                 "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
@@ -312,7 +318,10 @@ VERBATIM = ColumnType("str", frozenset())
 
 
 def keep_verbatim(chosen: ColumnType) -> ColumnType:
-    """Return a type that keeps values as written: text, or int64 if that reproduces them."""
+    """Return a column type that preserves the values exactly as they appear in the file.
+
+    This is ``chosen`` if the column holds plainly written integers, and otherwise text.
+    """
     return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
 
 
@@ -356,7 +365,10 @@ def choose_types(
 def _describe_notation(
     summary: TextSummary, chosen: ColumnType, form: NumberFormat | None, usual_decimal: str
 ) -> Notation:
-    """Return a column's notation, which is the default for plain numbers and naive ISO times."""
+    """Return the decimal mark or date format of a column, for a fitted model to remember.
+
+    Plainly written numbers, and ISO 8601 times without a UTC offset, get the default `Notation()`.
+    """
     known = summary.known
     if chosen.kind == "M":
         return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, known)))
@@ -434,7 +446,10 @@ def _explain_text(summary: TextSummary) -> str:
             ~np.isnan(parse_text.read_numbers(column, number, is_strict=True)),
         )
         is_other_form = (~np.isnan(parse_text.read_numbers(column, number))).tolist()
-        unclear = ""  # if all or no values parse, the user chose another decimal mark: no warning
+        # If all values parse, or none do, the column is text only because the user specified a
+        # different decimal mark. That needs no warning.
+        unclear = ""
+
     else:
         return ""
     odd = np.flatnonzero(~is_read).tolist()

@@ -106,8 +106,8 @@ def ingest(
     store : str, Path or zarr store
         Location of the new dataset; see `write_dataset`.
     target : str, optional
-        The column to predict. Omit it for svmlight files, whose format defines the target. Also
-        omit it if another party holds the target for these rows, in which case `ids` is required.
+        The column to predict. Omit it for svmlight files, whose format defines the target. In
+        federated learning, omit it if another party holds the target; `ids` is then required.
     drop : sequence of str
         Columns to exclude.
     one_hot : sequence of str
@@ -152,7 +152,7 @@ def ingest(
 
     Notes
     -----
-    Files and in-memory DataFrames are streamed, with one row of blocks in memory at a time. The
+    Files and in-memory DataFrames are streamed, with one row chunk in memory at a time. The
     partitions of a Dask DataFrame are computed twice, and are written by the workers that compute
     them. svmlight files are loaded as one sparse matrix.
 
@@ -302,16 +302,16 @@ def _in_parts(frame: pd.DataFrame) -> Any:
 
     starts = range(0, max(len(frame), 1), _PART_ROWS)
     parts = [delayed(frame.iloc[at : at + _PART_ROWS], pure=False) for at in starts]
-    with dask.config.set({"dataframe.convert-string": False}):  # conversion would hide mixed types
+    with dask.config.set({"dataframe.convert-string": False}):  # keep mixed types detectable
         return dd.from_delayed(parts, meta=frame.iloc[:0], verify_meta=False)
 
 
 @dataclass(frozen=True)
 class ColumnRoles:
-    """The role of each column in the dataset.
+    """Which columns are features, which are encoded, and which are the target, ids or weights.
 
     ``categorical`` maps a column to its categories, or to None if they must be inferred.
-    ``non_features`` maps the `ingest` arguments target, ids and sample_weight to their columns.
+    ``non_features`` maps "target", "ids" and "sample_weight" to the columns given for them.
     """
 
     features: list[str]
@@ -328,8 +328,9 @@ class ColumnRoles:
 def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
     """Turn a DataFrame's named index levels into columns, as they would appear in a file.
 
-    Returns the DataFrame, the names of its regular columns, and the names of the columns that are
-    used only on request: the index levels and the unnamed columns.
+    Returns the new DataFrame and two lists of column names. The first lists the regular columns.
+    The second lists the former index levels and the unnamed columns, which are ignored unless an
+    argument of `ingest` names them.
     """
     index = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
     if "None" in index or {*map(str, frame.columns)}.intersection(index):
@@ -343,7 +344,10 @@ def _split_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
 
 
 def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]) -> ColumnRoles:
-    """Assign a role to each column from the arguments of `ingest`, and reject contradictions."""
+    """Sort the columns into features, target, ids and weights, as the `ingest` arguments say.
+
+    Raises IngestError if the arguments name an unknown column or contradict each other.
+    """
     one_hot, categorical = given["one_hot"], given["categorical"]
     lists = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
     for argument, value in lists.items():
@@ -382,7 +386,7 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
 
 
 def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label: str) -> None:
-    """Raise an `IngestError` if the type of a column does not suit its role."""
+    """Raise an `IngestError` if a column has the wrong type for its use, such as text weights."""
     types = {name: column.type for name, column in columns.items()}
     for name, kind in types.items():
         if kind == "mixed":
@@ -507,7 +511,7 @@ def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
 
 
 def _choose_target(column: ColumnSummary, name: str) -> Target:
-    """Choose how a target is stored."""
+    """Choose whether the target is stored as numbers or as indices into its sorted labels."""
     if column.type == "text":
         return Target.of_labels(np.array(_list_categories(column, name), dtype=object))
     if column.type == "bool":

@@ -22,12 +22,12 @@ ATTRIBUTE = "dask_dml.notation"
 
 @dataclass(frozen=True)
 class Notation:
-    """The decimal mark of a numeric column, or the format of a datetime column.
+    """How a column was formatted in a CSV file: its decimal mark or its datetime format.
 
     - ``is_guess``: whether the decimal mark is ambiguous, because every point and comma is followed
       by three digits, as in "250.000".
-    - ``factor``: the number by which all values must be multiplied if the guess is wrong, or None
-      if a wrong guess would not change all values alike.
+    - ``factor``: the number (1000 or 0.001) by which the values must be multiplied if the guessed
+      decimal mark is wrong. It is None if no single factor would correct all values.
     - ``has_offset``: whether the timestamps had a UTC offset and were converted to UTC.
     """
 
@@ -39,18 +39,19 @@ class Notation:
 
 
 def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
-    """Return ``DataFrame.attrs`` that record the notations which differ from the default.
+    """Return ``DataFrame.attrs`` that record each column's number or date format, if not default.
 
-    All notations go into one JSON string, because pandas copies ``attrs`` in most operations.
+    All formats go into one JSON string, because pandas copies ``attrs`` in most operations.
     """
     unusual = {name: asdict(each) for name, each in notations.items() if each != Notation()}
     return {ATTRIBUTE: json.dumps(unusual)} if unusual else {}
 
 
 def get_notations(table: Any) -> dict[str, Notation]:
-    """Return the recorded notations by column name, including columns dropped since reading.
+    """Return the number or date format of each column, as recorded when its CSV file was read.
 
-    A column is left out if the table's sources disagree on its notation.
+    The result includes columns that have since been dropped. If the table was built from several
+    DataFrames that disagree on a column's format, that column is left out.
     """
     frames = [table]
     if is_dask_frame(table):  # a merge drops `attrs`, so also look at the graph's inputs

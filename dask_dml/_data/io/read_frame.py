@@ -49,15 +49,16 @@ from dask_dml.errors import IngestError, StoreExistsError
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
 # The row groups of a Parquet file are combined into parts of about this many uncompressed bytes.
 _PART_BYTES = 64 * 2**20
-# A part of a Parquet file consists of the file, its row groups, and the index of its first row.
+# The data for one partition: (Parquet file, indices of the row groups, index of the first row).
 _ParquetPart: TypeAlias = tuple[File, list[int], int]
 
 
 class OpenedTable(NamedTuple):
     """Files opened as a Dask DataFrame, plus a way to read their values without conversion.
 
-    ``parts[i]`` locates partition i of ``frame`` in the files. ``read_verbatim(parts[i], columns)``
-    reads columns of that partition in dtypes that preserve the values exactly as they were written.
+    - ``parts``: for each partition of ``frame``, the file and the range that it is read from.
+    - ``read_verbatim``: a function of ``(parts[i], columns)`` that reads those columns of partition
+      i, in dtypes that preserve the values exactly as they were written.
     """
 
     frame: Any
@@ -330,7 +331,10 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
 
 
 def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
-    """Read a file's footer, and return its parts (which combine small row groups) and schema."""
+    """Read a Parquet file's footer, and return a list of partitions and the file's schema.
+
+    Consecutive row groups are combined into partitions of about `_PART_BYTES`.
+    """
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         schema, metadata = reader.schema_arrow, reader.metadata
@@ -411,7 +415,10 @@ def _read_parquet_verbatim(
     schema: _ParquetSchema,
     of_folders: Mapping[str, ColumnType],
 ) -> pd.DataFrame:
-    """Read columns with lossless dtypes that are the same in all parts."""
+    """Read columns of a Parquet partition without losing precision, for example of decimals.
+
+    Each column gets the same dtype in all partitions.
+    """
     kept = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
     frame = _read_parquet(part, columns, schema, kept)
     for name in {*columns} - kept.keys():

@@ -51,7 +51,8 @@ from dask_dml._matrix.operations import as_csr, as_dense, empty_csr, row_counts
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import DataError, IncompatibleError
 
-# The stored random sample is kept small, because every process that opens it reads all of it.
+# Each dataset stores a random sample of its rows, by default of at most this many bytes. It is kept
+# small because every process that uses the sample reads all of it.
 _SAMPLE_BYTES = 16_000_000
 # The maximum number of distinct labels in y.
 MAX_LABELS = 10_000
@@ -89,8 +90,8 @@ def write_dataset(
         unknown or their blocks are sparse.
     y : array-like, dask array, Series or None
         Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
-        Pass None if another party holds the target for these rows; the two stores are then joined
-        on `ids`.
+        In federated learning, pass None if another party holds the target for these rows. The two
+        parties' stores are then joined on `ids`.
     layout : {"horizontal", "vertical", "hybrid"}
         Whether to partition the data by rows, by columns, or both.
     chunks : "auto", (int, int), dict or int
@@ -172,11 +173,13 @@ def write_dataset(
 
 @dataclass(frozen=True)
 class InputRows:
-    """The features X, of shape (n, p), and the accompanying ``columns``: y, sample_weight and ids.
+    """The data to be written to a dataset, as Dask arrays with known chunk sizes.
 
-    All are Dask arrays with known chunk sizes. If ``is_local``, they are computed by threads in
-    this process. The blocks of X hold floats, or are `CategoricalBlock` objects if there are
-    ``categories``. ``target_name`` is the name of y, if it has one.
+    - ``X``: the features, of shape (n, p). Its blocks hold floats, or are `CategoricalBlock`
+      objects if ``categories`` is not empty.
+    - ``columns``: whichever of y, sample_weight and ids were given, by name.
+    - ``target_name``: the name of y, if it has one.
+    - ``is_local``: whether the arrays are computed by threads in this process.
     """
 
     X: da.Array
@@ -312,7 +315,7 @@ class Target:
 
     @classmethod
     def of_labels(cls, labels: NDArray[Any]) -> Target:
-        """Create a target that stores label indices in the smallest sufficient integer dtype."""
+        """Return a `Target` that stores indices into ``labels``, in the smallest possible dtype."""
         return cls(np.min_scalar_type(-max(len(labels), 1)), labels)
 
     @property
@@ -359,7 +362,10 @@ def describe_target(y: da.Array, is_local: bool) -> Target:
 
 
 def _distinct_labels(block: Any, index: int) -> NDArray[Any]:
-    """Return up to ``MAX_LABELS + 1`` distinct values of a block of y, enough to detect excess."""
+    """Return the distinct values in a block of y, but at most ``MAX_LABELS + 1`` of them.
+
+    The one extra value lets the caller detect that there are too many labels.
+    """
     import pandas as pd
 
     values = np.asarray(block, dtype=object)
@@ -391,7 +397,7 @@ def _check_weights(values: Any, index: int) -> NDArray[Any]:
 
 
 def _check_ids(values: Any, index: int) -> NDArray[Any]:
-    """Return a block of row ids, rejecting missing values and all but integers and strings."""
+    """Return a block of row ids, or raise DataError unless they are all integers or all strings."""
     ids = np.asarray(values)
     if ids.dtype.kind in "iu":
         return ids
@@ -415,8 +421,8 @@ def write_rows(
 ) -> Dataset:
     """Write the rows to a store, encoding y as ``target`` describes.
 
-    Unless the rows are local, the workers of the current cluster compute and write the blocks. See
-    `write_dataset` for the other arguments.
+    The workers of the current cluster compute and write the blocks, unless ``rows.is_local`` is
+    set. See `write_dataset` for the other arguments.
     """
     features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
     n_sample = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
@@ -436,7 +442,7 @@ def write_rows(
         write = partial(_plan_row_block, arrays, grid, features, target)
         if is_process_local(location.store) and not rows.is_local and cluster_client() is not None:
             # The store lives in this process's memory, so workers would only write to their own
-            # copies. Compute each row of blocks on the cluster, and write it here.
+            # copies. We therefore compute each row chunk on the cluster, and write it here.
             written = []
             for sampled, row_block in zip(drawn, row_blocks, strict=True):
                 with using_cluster():
@@ -509,7 +515,11 @@ def _sample_size(asked: Any, n_rows: int, n_columns: int, itemsize: float) -> in
 def _cut_rows(
     rows: InputRows, features: Features, grid: BlockGrid
 ) -> list[tuple[int, list[Any], dict[str, Any]]]:
-    """Return (index, blocks of X, accompanying columns by name) for each row of blocks."""
+    """Rechunk the data to ``grid``, and return one tuple of Delayed blocks per row chunk.
+
+    Each tuple holds the index of the row chunk, its blocks of X from left to right, and a dict of
+    its blocks of y, sample_weight and ids.
+    """
     arrays = dict(rows.columns)
     if isinstance(features, CategoricalFeatures):
         # Dask cannot concatenate `CategoricalBlock`s, so rechunk the numbers and codes separately.
@@ -539,13 +549,13 @@ def _plan_row_block(
     drawn: NDArray[np.int64],
     row_block: tuple[int, list[Any], dict[str, Any]],
 ) -> list[Any]:
-    """Return the tasks that write one row of blocks from `_cut_rows`.
+    """Return the tasks that write one row chunk. ``row_block`` is an item from `_cut_rows`.
 
     ``drawn`` holds the positions of the rows that go into the dataset's random sample. The result
-    is a list of three items, which compute to:
+    is a list of three lazy items, which compute to:
 
-    - the drawn rows of each block of X;
-    - the drawn rows of y, sample_weight and ids, by name;
+    - the sampled rows of each block of X;
+    - the sampled rows of y, sample_weight and ids, by name;
     - the distinct values of y if they are integers, and otherwise None.
     """
     i, blocks, columns = row_block
@@ -570,7 +580,10 @@ def _plan_row_block(
 def _write_sample(
     group: Group, features: Features, numbers: NDArray[np.int64], written: list[Any]
 ) -> list[str]:
-    """Write the random sample, whose row indices are ``numbers``, and return its array names."""
+    """Write the dataset's random sample, and return the names of the Zarr arrays that hold it.
+
+    ``numbers`` holds the indices of the sampled rows in the whole dataset.
+    """
     features.write_sample(group, [X for X, _, _ in written])
     sample = {"index": numbers}
     for name in {"y", "sample_weight"} & written[0][1].keys():

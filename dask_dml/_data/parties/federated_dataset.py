@@ -57,12 +57,11 @@ class Party:
     """A party that owns some of the columns, or all columns of some of the rows."""
 
     name: str
-    dataset: Dataset  # the party's store as it was written
-    columns: tuple[int, int]  # half-open range of the party's columns in the joined dataset
+    dataset: Dataset  # the party's own dataset, before its rows are matched with other parties'
+    columns: tuple[int, int]  # (start, stop) of the party's columns in the joined dataset
     holds_target: bool  # whether the joined dataset uses this party's y, weights and row order
-    is_pinned: (
-        bool  # whether only the party's workers (see `party_worker_addresses`) may read its data
-    )
+    # Whether only the party's own workers may read its data; see `party_worker_addresses`.
+    is_pinned: bool
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -83,11 +82,14 @@ class OwnedDataset(DatasetView):
     X : dask array of shape (n_rows, n_columns)
         The columns of all parties. Computing this array moves data off the parties' workers.
     y, sample_weight, ids, layout, grid, feature_names, target, classes
-        See `Dataset`. The weights come from the party that holds the target. ``ids`` is None if ids
-        were compared as hashes. Default feature names are renumbered across all parties.
+        See `Dataset`. The weights come from the party that holds the target. ``ids`` is None if the
+        rows were matched by hashed ids. Default feature names (x0, x1, ...) are renumbered so that
+        they are unique across all parties.
     alignment : DataFrame
-        One row per party, with the columns ``rows`` (in its store), ``matched``, ``dropped``
-        (another party lacks the id) and ``reordered`` (its order differs from the target party's).
+        A report on the matching, with one row per party. ``rows`` is the number of rows in the
+        party's store. Of these, ``matched`` are in the joined dataset, and ``dropped`` have an id
+        that another party lacks. ``reordered`` tells whether the party's row order differs from
+        that of the party that holds the target.
 
     Examples
     --------
@@ -156,8 +158,8 @@ class OwnedDataset(DatasetView):
 class TransformedRows(da.Array):
     """A dask array of transformed federated data that remembers which party owns each row.
 
-    ``joined`` is the `JoinedRows` whose features are this array. The next pipeline step uses it to
-    keep each party's rows on that party's workers.
+    ``joined`` is a federated dataset (`JoinedRows`) that has this array as its features. The next
+    pipeline step uses that dataset to keep each party's rows on the party's own workers.
     """
 
     joined: DatasetView

@@ -32,12 +32,12 @@ from dask_dml._data.zarr.locations import options_of, resolve_location
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
-    import pandas as pd  # Deferred, because workers import this module and pandas takes 65 MB.
+    import pandas as pd  # Imported lazily, because pandas would cost every worker 65 MB.
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
-# With 16 bytes, the probability that any two of 10^9 ids have the same hash is 1e-21.
+# Length of a hashed row id. With 16 bytes, the probability of a collision among 10^9 ids is 1e-21.
 HASH_BYTES = 16
 
 
@@ -45,8 +45,8 @@ HASH_BYTES = 16
 class PartyReader:
     """Reads the data of all parties in this process; subclasses read it on workers.
 
-    ``is_pinned`` is True if the user named the parties with ``owners=``. A party's data may then
-    be read only by that party's workers.
+    ``is_pinned`` is True if each party's data may be read only by that party's workers. This is
+    the case if the user named the parties with ``owners=``.
     """
 
     is_pinned: bool
@@ -60,7 +60,7 @@ class PartyReader:
         return function(*arguments)
 
     def pin(self, party: str, array: da.Array) -> da.Array:
-        """Return the array with its blocks restricted to the party's processes."""
+        """Return the array unchanged. Subclasses keep its blocks on the party's workers."""
         return array
 
 
@@ -79,10 +79,10 @@ def default_party_names(
 
 
 def check_party_names(names: Sequence[str], n_stores: int) -> None:
-    """Raise IncompatibleError unless each store has a name that identifies its party's workers.
+    """Raise IncompatibleError unless there is one valid party name for each store.
 
-    Names must be unique and non-empty. "a" and "a-b" conflict, because a worker named "a-b" would
-    belong to both parties.
+    Names must be unique and non-empty. Workers are matched to parties by name prefix, so "a" and
+    "a-b" also conflict: a worker named "a-b" would belong to both parties.
     """
     if isinstance(names, str) or len(names) != n_stores:
         given = repr(names) if isinstance(names, str) else f"{len(names)} names"
@@ -240,7 +240,7 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
 
 
 def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | None) -> list[str]:
-    """Return the requested party, or all parties that have a target if none was requested."""
+    """List the parties that may provide y: only ``requested`` if given, else all that have a y."""
     with_target = [name for name, dataset in datasets.items() if dataset.y is not None]
     if not with_target:
         raise DataError(
@@ -276,9 +276,8 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
     """Match rows by id with an inner join, keeping the row order of the party ``first``.
 
     ``ids`` holds each party's ids: all integers, all strings, or all hashes from `keyed_hashes`.
-    The result holds the indices of each party's matched rows. Entries at the same position refer to
-    the same id, and the indices of the party ``first`` are ascending. Raises DataError if a party
-    has a duplicate id, or if no id is common to all parties.
+    Returns an array of row indices for each party, where element i of every array refers to the
+    same id. Raises DataError if a party has a duplicate id, or if no id is common to all parties.
 
     Examples
     --------
@@ -354,11 +353,11 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
 
 @dataclass(frozen=True, repr=False, eq=False)
 class JoinedRows(DatasetView):
-    """A horizontally partitioned dataset, which concatenates the rows of several stores.
+    """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
-    in the order of the first store. Computing ``X``, ``y``, ``sample_weight`` or ``ids`` moves rows
-    off the parties' workers.
+    ordered as in the first store. Note that computing ``X``, ``y``, ``sample_weight`` or ``ids``
+    copies the rows from the parties' workers to the calling process.
 
     Attributes
     ----------
@@ -399,9 +398,9 @@ class JoinedRows(DatasetView):
         return any(party.is_pinned for party in self.owners)
 
     def pin_to_parties(self, reader: PartyReader, blocks: da.Array) -> da.Array:
-        """Compute each chunk of an array on its own party's workers, and keep it there.
+        """Compute and keep each chunk of ``blocks`` on the workers of the party that owns its rows.
 
-        The array must have one chunk per block of the grid.
+        ``blocks`` must have one chunk for each block of rows in this dataset.
         """
         edges = np.cumsum([0, *(len(party.dataset.grid.row_chunks) for party in self.owners)])
         pairs = zip(self.owners, pairwise(edges.tolist()), strict=True)
@@ -410,7 +409,10 @@ class JoinedRows(DatasetView):
         return kept
 
     def with_features(self, X: da.Array) -> TransformedRows:
-        """Tag dense features computed from these rows as belonging to the same parties."""
+        """Wrap ``X`` in an array that records which party owns each of its rows.
+
+        ``X`` holds dense features that were computed from this dataset, such as by a transformer.
+        """
         marked = TransformedRows(X.dask, X.name, X.chunks, meta=X._meta)
         row_chunks, n_columns = self.grid.row_chunks, X.shape[1]
         marked.joined = replace(
@@ -508,7 +510,7 @@ def _check_columns(first: Party, other: Party) -> None:
 
 
 def _describe(dataset: Dataset) -> dict[str, str]:
-    """Describe the properties that must match across all stores."""
+    """Describe a dataset's features, target and weights. These must match in all joined stores."""
     target = "none"
     if dataset.y is not None:
         kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"

@@ -3,14 +3,14 @@
 A store is first written as a *staging copy*, which readers cannot open:
 
 - For a local folder, the staging copy is a hidden sibling folder. If the destination does not
-  exist, the copy is renamed to it. Otherwise it is moved into the old store as a group
-  ``version-...``.
-- Object stores cannot rename, so their staging copies are such groups from the start.
+  exist, the copy is renamed to the destination. Otherwise the copy is moved into the old store, as
+  a subgroup named ``version-...``.
+- Object stores such as S3 cannot rename, so the copy is written directly to such a subgroup.
 
-The root manifest is a single file or object. The commit point is the moment when it is replaced by
-a manifest that points to the new group. A writer that is interrupted before that point leaves the
-old store intact, and one that is interrupted after it leaves the new store. Groups that the
-manifest does not refer to are removed last.
+A store's *manifest* is the metadata in its root group, which is a single file or object. The write
+is committed by replacing the manifest with one that points to the new subgroup. A writer that is
+interrupted before the commit leaves the old store intact, and one that is interrupted after it
+leaves the new store. Finally, any subgroups that the manifest does not refer to are removed.
 
 The manifest of a staging copy identifies the process that is writing it. If that process has died,
 the next writer of the same store removes the copy.
@@ -60,14 +60,16 @@ from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError
 
 logger = logging.getLogger(__name__)
 
-# The name of a local staging copy consists of the destination folder's name and an identifier.
+# Matches the name of a local staging copy: ".<name of the destination folder>.<ID>.partial".
 _STAGING_NAME = re.compile(r"\.(.+)\.([0-9a-f]{32})\.partial")
-# Staging copies from other machines are removed at this age, as we cannot check on their writers.
+# We cannot check whether a process on another machine is still running. A store that such a process
+# has left unfinished is therefore considered abandoned after this many seconds.
 _ABANDONED_AFTER_S = 7 * 24 * 3600.0
-# Clock adjustments shift the apparent start time of a process, but by less than this tolerance.
+# Tolerance for comparing process start times, in seconds. Adjusting the system clock shifts the
+# reported start time of a process.
 _CLOCK_STEP_S = 600.0
-# The IDs of the staging copies that this process is writing now. They distinguish those copies from
-# leftovers of its earlier, failed writes, which carry the same PID.
+# The IDs of the staging copies (unfinished stores) that this process is writing right now. The PID
+# alone is not enough to identify them, since earlier, failed writes recorded the same PID.
 _WRITING: set[str] = set()
 
 
@@ -146,16 +148,17 @@ def staged_write(
 ) -> Iterator[Group]:
     """Yield an empty group that becomes the store if the ``with`` block finishes without error.
 
-    The block must call `mark_complete` on the group. With ``overwrite``, the group replaces an
-    existing store, as well as any unfinished staging copy from a different job. A store of a
-    different ``kind`` ("dataset" or "model") is never replaced.
+    The yielded group is called the staging copy, and the block must call `mark_complete` on it.
 
-    ``job`` is a JSON description of everything that the written data depends on. If it is given,
-    the yielded group (the staging copy) survives a failure. A later call with the same ``job``
-    yields that group again, with all the data that was already written.
+    ``job`` makes the write resumable. It is a JSON description of everything that the written data
+    depends on. If it is given, the staging copy is kept after a failure. A later call with the same
+    ``job`` yields that copy again, with all the data that was already written.
 
-    Raises StoreExistsError if the destination exists and ``overwrite`` is False, or if it is not a
-    Zarr store.
+    With ``overwrite``, the group replaces an existing store, as well as any unfinished staging copy
+    from a different job. A store of a different ``kind`` ("dataset" or "model") is never replaced.
+
+    Raises StoreExistsError if the destination exists and either ``overwrite`` is False or the
+    destination is not a Zarr store.
     """
     staging = None if job is None else _get_resumable_copy(location, job, overwrite)
     check_free(location, overwrite, kind, () if staging is None else (staging.location.name,))
@@ -176,7 +179,8 @@ def staged_write(
             yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
             written = _move_into_place(location, staging.location, overwrite)
         except BaseException:
-            # An error here would mask the original one. The next writer removes any leftovers.
+            # Errors during clean-up are suppressed, because they would mask the original error.
+            # The next writer of this store removes anything that is left behind.
             with suppress(Exception):
                 if job is None:
                     remove(staging.location)
@@ -195,7 +199,7 @@ def staged_write(
 
 
 def remove_abandoned(location: StoreLocation) -> None:
-    """Remove abandoned staging copies from a folder that contains several stores."""
+    """Remove unfinished stores whose writers have stopped from a folder of several stores."""
     for name in filter(_STAGING_NAME.fullmatch, list_names(location)):
         staging = StagingCopy(location.at(name), read_manifest(location.at(name)))
         if not staging.is_being_written:
@@ -206,7 +210,8 @@ def remove_abandoned(location: StoreLocation) -> None:
 class StagingCopy:
     """A store that is still being written, or whose writer was interrupted.
 
-    ``manifest`` is empty if the staging copy was removed and a straggling task then recreated it.
+    ``manifest`` is the store's metadata. It is empty if the store was deleted and a late task then
+    recreated the folder by writing a chunk to it.
     """
 
     location: StoreLocation
@@ -224,7 +229,7 @@ class StagingCopy:
 
 
 def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
-    """List a store's staging copies and old versions: all groups its manifest does not refer to."""
+    """List the unfinished and outdated copies of a store, leaving out its current version."""
     candidates = [location.at(name) for name in list_names(location) if is_version(name)]
     if location.folder is not None:
         folder = location.folder.resolve()
@@ -233,7 +238,8 @@ def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
             if match is not None and match[1] == folder.name:
                 candidates.append(resolve_location(path))
     copies = [StagingCopy(each, read_manifest(each)) for each in candidates]
-    # We read the root manifest last, because a staging copy may have been committed meanwhile.
+    # We look up the current version last, because another process may have made one of these
+    # copies the current version while we were listing them.
     current = read_manifest(location).get("version") if copies else None
     return [each for each in copies if each.location.name != current]
 
@@ -241,7 +247,7 @@ def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
 def _get_resumable_copy(
     location: StoreLocation, job: dict[str, Any], overwrite: bool
 ) -> StagingCopy | None:
-    """Return the staging copy of the same job whose writer is no longer running, if any."""
+    """Return the unfinished store that an interrupted run of the same ``job`` left, or None."""
     abandoned = [
         staging for staging in _list_staging_copies(location) if not staging.is_being_written
     ]
@@ -261,10 +267,11 @@ def _get_resumable_copy(
 def _move_into_place(
     location: StoreLocation, written: StoreLocation, overwrite: bool
 ) -> StoreLocation:
-    """Move the staging copy ``written`` to ``location``, and return where the copy now is.
+    """Move the newly written store ``written`` to ``location``, and return its new location.
 
-    A local copy is renamed to ``location`` or, if a store exists there, becomes a ``version-...``
-    group inside that store. A copy that already is such a group stays where it is.
+    A local folder is renamed to ``location``. If a store already exists there, the folder becomes
+    a ``version-...`` subgroup of that store instead. If ``written`` is already such a subgroup, it
+    is not moved.
     """
     sibling = None if is_version(written.name) else written.folder
     if sibling is not None:
@@ -290,7 +297,7 @@ def _move_into_place(
 
 
 def _commit_version(location: StoreLocation, written: StoreLocation) -> str | None:
-    """Point the root manifest at the newly written version, and return the previous version."""
+    """Make ``written`` the store's current version, and return the name of the previous one."""
     manifest = read_manifest(written) | {"version": written.name}
     replaced: str | None = read_manifest(location).get("version")
     try:
@@ -305,14 +312,14 @@ def _commit_version(location: StoreLocation, written: StoreLocation) -> str | No
 
 
 def _mark_abandoned(staged_write: StoreLocation) -> None:
-    """Remove the writer from a staging copy's manifest, so that the next call can resume it."""
+    """Record that no process is writing this unfinished store, so a later call can resume it."""
     manifest = read_manifest(staged_write)
     manifest.pop("writer", None)
     write_manifest(staged_write.store, manifest)
 
 
 def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
-    """Remove the old store, and any staging copies whose writers are no longer running."""
+    """Remove the replaced store's data, and any unfinished copies whose writers have stopped."""
     for staging in _list_staging_copies(location):
         if staging.location.name == replaced or not staging.is_being_written:
             remove(staging.location)
@@ -323,7 +330,7 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
 
 
 def _this_process() -> dict[str, Any]:
-    """Return the details that let other processes identify the writer of a staging copy."""
+    """Describe this process, so that other processes can check whether it is still running."""
     return {
         "machine": _this_machine(),
         "pid": os.getpid(),
@@ -342,7 +349,7 @@ def _this_machine() -> str:
 
 
 def is_running(writer: dict[str, Any], now_s: float) -> bool:
-    """Whether the process described by a manifest's ``writer`` entry may still be running."""
+    """Whether a process may still be running. ``writer`` is the result of its `_this_process`."""
     if writer["machine"] != _this_machine():
         return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S
     try:

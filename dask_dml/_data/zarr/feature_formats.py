@@ -1,7 +1,7 @@
 """Storage formats for features: dense, sparse, or categorical codes.
 
-Dense features are a single array ``X`` of shape (n, p), whose chunks are the blocks of the grid.
-The other two formats never split the columns, and ``X`` is a group:
+Dense features are stored as a single Zarr array ``X`` of shape (n, p), with one chunk per block.
+In the other two formats, every block contains all columns, and ``X`` is a group of arrays:
 
 - Sparse: ``X/data`` and ``X/indices`` have shape (n_blocks, capacity), and ``X/indptr`` has shape
   (n_blocks, rows + 1). Each block is a CSR matrix that occupies one padded row of these arrays.
@@ -59,7 +59,7 @@ class Features:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Names of the arrays. The sample uses the same names under ``sample/``."""
+        """Names of the Zarr arrays. `Dataset.sample` is stored in ``sample/<name>``."""
         return ("X",)
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
@@ -77,7 +77,7 @@ class Features:
         return {name: create_array(group, name, *spec) for name, spec in pairs}
 
     def divide(self, block: Any) -> tuple[Any, ...]:
-        """Split a block, or the sampled rows, into one part per array."""
+        """Split a block of features into one part for each Zarr array in ``names``."""
         return (block,)
 
     def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> Any:
@@ -87,7 +87,10 @@ class Features:
     def write(
         self, arrays: Arrays, grid: BlockGrid, block_id: BlockId, block: Any, rows: Any = slice(0)
     ) -> Any:
-        """Write a block, and return ``block[rows]``, its rows in the dataset's random sample."""
+        """Write a block, and return ``block[rows]``.
+
+        ``rows`` selects the rows of this block that belong to the dataset's stored random sample.
+        """
         for name, part in zip(self.names, self.divide(block), strict=True):
             write_chunk(arrays[name], block_id, part.astype(arrays[name].dtype, copy=False))
         return block[rows]
@@ -97,14 +100,17 @@ class Features:
         return self.join([read_chunk(arrays[name], block_id) for name in self.names], shape[1])
 
     def write_sample(self, group: Group, row_blocks: Sequence[Sequence[Any]]) -> None:
-        """Write the sample; ``row_blocks[i][j]`` holds the sampled rows of block (i, j)."""
+        """Write the random sample of rows that is stored with the dataset; see `Dataset.sample`.
+
+        ``row_blocks[i][j]`` holds the rows that were sampled from block (i, j).
+        """
         rows = stack_rows([np.hstack(row) if len(row) > 1 else row[0] for row in row_blocks])
         for name, part in zip(self.names, self.divide(rows), strict=True):
             dtype = cast(ZarrArray, group[name]).dtype
             write_whole(group, f"sample/{name}", part.astype(dtype, copy=False))
 
     def read_sample(self, arrays: Arrays, n_columns: int) -> Any:
-        """Read the sampled rows."""
+        """Read the features of the random sample of rows that is stored with the dataset."""
         return self.join([read_whole(arrays[f"sample/{name}"]) for name in self.names], n_columns)
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
@@ -120,17 +126,20 @@ class Features:
         return array
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
-        """Return the in-memory size of each row of blocks, in bytes."""
+        """Return the in-memory size in bytes of each block of rows, including all its columns."""
         return tuple(n * grid.n_columns * self.dtype.itemsize for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:
-        """Return the manifest entries from which `features_of` restores this object."""
+        """Return the metadata that `features_of` needs to restore this object from a store."""
         return {}
 
 
 @dataclass(frozen=True)
 class SparseFeatures(Features):
-    """CSR blocks of complete rows; ``values`` holds the number of non-zeros in each block."""
+    """The sparse format, in which each block is a CSR matrix that contains all columns.
+
+    ``values`` holds the number of non-zeros in each block.
+    """
 
     values: tuple[int, ...]
     storage = "sparse"
@@ -139,7 +148,7 @@ class SparseFeatures(Features):
     def of_rows(
         cls, dtype: np.dtype[Any], counts: NDArray[np.int64], grid: BlockGrid
     ) -> SparseFeatures:
-        """Plan the blocks, given the number of non-zeros in each row."""
+        """Create the format for the blocks of ``grid``, given the number of non-zeros per row."""
         blocks = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
         values = tuple(int(block.sum()) for block in blocks)
         if max(values) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
@@ -213,7 +222,8 @@ class SparseFeatures(Features):
 class CategoricalFeatures(Features):
     """Numeric columns, followed by categorical columns that are stored as integer codes.
 
-    ``categories`` lists the categories of each column in order. Models see them one-hot encoded.
+    ``categories`` maps each categorical column to its ordered list of categories. Models treat
+    these columns as if they were one-hot encoded.
     """
 
     n_numbers: int
@@ -258,7 +268,7 @@ class CategoricalFeatures(Features):
 
 
 def features_of(manifest: dict[str, Any]) -> Features:
-    """Return the storage format that a dataset's manifest describes."""
+    """Return the storage format of a dataset's features, given the metadata of its store."""
     entries = manifest["features"]
     dtype = np.dtype(manifest["dtype"])
     if "categories" in entries:
@@ -274,7 +284,10 @@ def sparse_nbytes(n_values: int, n_rows: int, dtype: np.dtype[Any]) -> int:
 
 
 class _SparseRows(da.Array):
-    """A dask array of CSR blocks. Reductions such as `sum` densify the blocks, as Dask requires."""
+    """A dask array of CSR blocks that supports reductions such as `sum`.
+
+    Dask can only reduce dense blocks, so each block is converted to a dense array first.
+    """
 
     __slots__ = ()
 

@@ -58,7 +58,7 @@ _TRANSIENT_NAMES = re.compile(
     "|ServiceRe(quest|sponse)Error|EAGAIN|EBUSY|EHOST|ENET"
 )
 _REFUSED_NAMES = re.compile("PermissionError|Credentials|Authentication|TokenRetrieval")
-# These are the only storage options whose values may appear in messages.
+# Storage options that are not secret. The values of all others are redacted from error messages.
 _PUBLIC_OPTIONS = {"endpoint_url", "region_name"}
 
 
@@ -66,7 +66,8 @@ class RetryingAccess:
     """Sends requests to one remote store, retrying transient failures.
 
     ``url`` and the filesystem ``options`` may contain secrets, which are redacted from messages.
-    ``wait_s`` is how long to keep retrying, by default ``dml.store-wait`` in Dask's configuration.
+    ``wait_s`` is how many seconds to keep retrying. It defaults to the Dask configuration setting
+    ``dml.store-wait``.
     """
 
     def __init__(
@@ -79,13 +80,13 @@ class RetryingAccess:
         self._outage_start_s: float | None = None
 
     def __reduce__(self) -> tuple[type[RetryingAccess], tuple[Any, ...]]:
-        # Workers inherit the client's time limit, but not its record of recent failures.
+        # A pickled copy, as sent to workers, keeps the retry timeout but forgets any outage.
         return RetryingAccess, (*self._given, self._wait_s)
 
     async def request(self, call: Callable[[], Awaitable[T]]) -> T:
         """Await ``call()``, retrying with exponential backoff while the store is unresponsive.
 
-        All requests share one deadline, which is counted from the first failure after a success.
+        All requests share one deadline: ``wait_s`` after the store first stopped responding.
         Raises StoreError if the deadline passes, or if the store returns a permanent error.
         """
         pause_s, started_s = _FIRST_PAUSE_S, time.monotonic()
@@ -120,7 +121,7 @@ class RetryingAccess:
             pause_s = min(2.0 * pause_s, _LONGEST_PAUSE_S)
 
     def explain(self, error: Exception) -> StoreError:
-        """Convert an error to a StoreError, which explains credentials if access was denied."""
+        """Convert an error to a StoreError. If access was denied, say how to pass credentials."""
         reason = self._describe(error)
         if not is_refused(error):
             return StoreError(f"{self.url} cannot be reached: {reason}")
@@ -154,7 +155,7 @@ def _iter_secrets(options: Any) -> Iterator[str]:
 
 @contextmanager
 def explain_access_errors(url: str, storage_options: Mapping[str, Any]) -> Iterator[None]:
-    """Convert access-denied errors in this context to a StoreError that explains credentials."""
+    """Turn access-denied errors into a StoreError whose message says how to pass credentials."""
     try:
         yield
     except Exception as error:
@@ -164,7 +165,7 @@ def explain_access_errors(url: str, storage_options: Mapping[str, Any]) -> Itera
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether a retry may succeed, as for broken connections, timeouts, 5xx and throttling."""
+    """Whether an error is worth retrying: a broken connection, timeout, HTTP 5xx or throttling."""
     status = _get_http_status(error)
     return status in _TRANSIENT_STATUSES if status else _matches(error, _TRANSIENT_NAMES)
 
@@ -200,15 +201,15 @@ def is_url(store: Any) -> bool:
 
 
 def options_of(store: Any, storage_options: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Return ``storage_options`` if the store or file is a URL, and otherwise None."""
+    """Return ``storage_options`` if ``store`` is a URL, and otherwise None."""
     return storage_options if is_url(store) else None
 
 
 def check_options(storage_options: Mapping[str, Any] | None, stores: Any, name: str) -> None:
-    """Raise IncompatibleError if ``storage_options`` is given but no store or file is a URL.
+    """Raise IncompatibleError if ``storage_options`` is given but none of ``stores`` is a URL.
 
-    ``stores`` holds the stores and files that the user passed, and ``name`` is that argument's
-    name.
+    ``stores`` holds the stores or files that the user passed. ``name`` is the name of the parameter
+    through which they were passed, for the error message.
     """
     if storage_options is not None and not isinstance(storage_options, Mapping):
         raise IncompatibleError(
@@ -229,7 +230,9 @@ def is_version(name: str) -> bool:
 
 
 class RemoteStore(Store):
-    """A group within any store other than a local folder, exposed as a store in its own right.
+    """A Zarr store that gives access to one group of an underlying store, such as an S3 bucket.
+
+    The underlying store can be of any kind except a local folder.
 
     Every request goes through `RetryingAccess`, which retries it while the store is unresponsive.
     """
@@ -323,7 +326,8 @@ def _filesystem(store: FsspecStore) -> Any:
 class StoreLocation:
     """The location of a store, which is a local folder or a `RemoteStore`."""
 
-    store: Store  # Its keys are relative to the root group of the dataset or model.
+    # The keys of this Zarr store are relative to the root group of the dataset or model.
+    store: Store
 
     @property
     def folder(self) -> Path | None:

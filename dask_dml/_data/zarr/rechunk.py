@@ -57,15 +57,16 @@ class CopyProgress:
 
 ProgressCallback = Callable[[CopyProgress], object]
 
-# Besides the chunks that it is filling, a task holds three copies of a chunk during compression.
+# Extra memory that a task needs while it compresses a chunk, as a multiple of the chunk size.
 _CHUNK_COPIES = 3
 _FREE_MEMORY_FRACTION = 0.5
-# A worker starts spilling at 60 % of its memory limit, and it holds other data as well.
+# Fraction of a worker's memory limit that copying may use by default. The worker also holds other
+# data, and it starts spilling to disk at 60 % of the limit.
 _WORKER_LIMIT_FRACTION = 0.3
 _ID_BYTES = 64
 _BATCH_PER_THREAD = 4
-# `plan_windows` accepts up to 25 % more chunk reads than the minimum. Fewer reads would need larger
-# tasks, which take more memory and leave threads idle.
+# Larger copy tasks reread fewer source chunks, but take more memory and leave threads idle. To keep
+# the tasks small, `plan_windows` accepts up to 25 % more chunk reads than the minimum.
 _MAX_READ_RATIO = 1.25
 
 
@@ -94,7 +95,7 @@ def repartition(
     memory_bytes: int | None,
     callbacks: Sequence[ProgressCallback],
 ) -> None:
-    """Copy a dataset and its manifest to a new location and grid; see `Dataset.repartition`."""
+    """Copy a dataset to ``location``, with the blocks of ``grid``; see `Dataset.repartition`."""
     stores = [location.store, *(array.store for array in source.arrays.values())]
     in_process = any(map(is_process_local, stores))
     job = {
@@ -154,8 +155,8 @@ def plan_budget(
 
     A window is the group of target chunks that one task fills.
 
-    - ``is_local``: if True, this process runs as many tasks as its memory and threads allow.
-      Otherwise the workers run one task per thread.
+    - ``is_local``: whether the copy runs in this process, with as many tasks as its memory and
+      threads allow. If False, the cluster's workers run one task per thread.
     - ``memory_bytes``: the budget for chunks in each copying process. None means half of the free
       memory if ``is_local``, and otherwise 30 % of the smallest worker memory limit.
     - ``chunk_bytes``: the size of the largest chunk.
@@ -183,7 +184,7 @@ def plan_budget(
 
 
 class Task(NamedTuple):
-    """The copy of one group of chunks; ``call`` is picklable, and copies ``nbytes`` bytes."""
+    """A task that copies one group of chunks. ``call`` is a picklable function that runs it."""
 
     call: Callable[[], None]
     nbytes: int
@@ -225,16 +226,16 @@ def _run(
 
 
 def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int) -> list[Task]:
-    """Plan the copy of all arrays."""
+    """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
     features = target.features
-    # Limit the window size so that every thread gets work, even if memory allows larger windows.
+    # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
     window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_tasks)
     tasks = []
 
     def plan(
         copy: Callable[[Region], None],
         shape: Shape,
-        chunks: tuple[Shape, Shape],  # of the source and of the target
+        chunks: tuple[Shape, Shape],  # chunk shapes of the source array and the target array
         itemsize: int,
         written: Collection[tuple[int, ...]],
     ) -> None:
@@ -248,7 +249,7 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
         names = [name for name in names if name not in features.names]
         written = [{i for i, _ in written_chunks(target.arrays[name])} for name in features.names]
         chunks = source.grid.row_chunks[:1], target.grid.row_chunks[:1]
-        # The window's rows are in memory twice while blocks are stacked.
+        # The size per row is doubled, because concatenating the source blocks copies their rows.
         row_bytes = -(-2 * max(features.block_nbytes(target.grid)) // chunks[1][0])
         copy = partial(_copy_sparse_rows, source, target)
         done = {(i,) for i in set.intersection(*written)}
@@ -262,7 +263,7 @@ def _plan_tasks(source: Stored, target: Stored, n_tasks: int, window_bytes: int)
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
-    """Fill the target chunks of a window from the source chunks that overlap it."""
+    """Copy the region ``window``, which consists of whole target chunks, from source to target."""
     shape = [stop - start for start, stop in window]
     values = np.empty(shape, object if source.dtype.kind == "T" else source.dtype)
     for index in chunks_within(source.chunks, window):
@@ -275,7 +276,7 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
 
 
 def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
-    """Fill the sparse target blocks of a row window from the source blocks that overlap it."""
+    """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
     shape = target.grid.n_rows, target.grid.n_columns
     parts = []
     for (i,) in chunks_within(source.grid.row_chunks[:1], window):
@@ -290,16 +291,18 @@ def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
 def plan_windows(
     shape: Shape, source_chunks: Shape, target_chunks: Shape, itemsize: int, window_bytes: int
 ) -> list[Region]:
-    """Group the chunks of the target into windows, in row-major order.
+    """Divide the target array into windows: rectangles of whole chunks, each copied by one task.
 
     ``source_chunks`` and ``target_chunks`` are the chunk shapes of the two arrays. A window takes
-    at most ``window_bytes``, but always contains at least one chunk. We choose the smallest window
-    shape that needs only slightly more chunk reads than the best shape.
+    at most ``window_bytes``, but always contains at least one chunk. Larger windows reread fewer
+    source chunks, so we choose the smallest shape whose number of reads is close to the minimum.
+    The windows are returned in row-major order.
     """
     sizes = []
     for length, chunk in zip(shape, target_chunks, strict=True):
         n_chunks = -(-length // chunk)
-        # The candidates split this axis into 1, 2, 3, ... near-equal windows of whole chunks.
+        # List the window lengths that split this axis into 1, 2, 3, ... nearly equal parts. Each
+        # length is a whole number of chunks.
         sizes.append(sorted({-(-n_chunks // n) * chunk for n in range(1, n_chunks + 1)}))
     n_reads = {
         window: math.prod(map(_count_reads, shape, source_chunks, window))
@@ -313,7 +316,7 @@ def plan_windows(
 
 
 def _count_reads(length: int, chunk: int, window: int) -> int:
-    """Count the total number of chunk reads that the windows along one axis need."""
+    """Count the chunk reads needed to read an axis in consecutive pieces of length ``window``."""
     starts = range(0, length, window)
     return sum(-(-min(start + window, length) // chunk) - start // chunk for start in starts)
 

@@ -1,14 +1,15 @@
 """Read and write the manifests, arrays and chunks of Zarr stores.
 
-A store is a Zarr group. Its manifest is the root attribute ``dask_dml``, which is written last so
-that only complete stores can be opened. The manifest entry ``version`` names the subgroup that
-holds the arrays; if it is absent, the arrays are in the root. See `atomic_write` for how stores are
-written.
+A store is a Zarr group. Its *manifest* is the root attribute ``dask_dml``, a dict that describes
+the contents. The manifest is written last, so that only complete stores can be opened. Its entry
+``version`` names the subgroup that holds the arrays; without that entry, the arrays are in the
+root group. See `atomic_write` for how stores are written.
 
 Everything we read is covered by a checksum. The manifest holds its own checksum and those of the
-array metadata, and every chunk ends with a checksum and is written even if it is all zeros. A store
-may come from an untrusted source, which can compute valid checksums too. Its arrays may therefore
-use only the codecs that this package writes, and nothing outside the store is ever read.
+array metadata. Every chunk ends with a checksum, and is written even if it is all zeros.
+
+Checksums do not protect against a malicious store, whose author can compute valid ones. We
+therefore accept only the codecs that this package writes, and never read files outside the store.
 """
 
 from __future__ import annotations
@@ -53,14 +54,15 @@ T = TypeVar("T")
 
 FORMAT = 2
 _KEY = "dask_dml"
-# The manifest entries that `mark_complete` and `staged_write` manage.
+# Entries of a store's metadata that are set automatically, by `mark_complete` and `staged_write`.
 MANAGED_KEYS = (
     "format", "kind", "state", "uid", "written_by", "writer", "job", "version", "arrays",
     "checksum",
 )  # fmt: skip
-# The codec pipelines that we accept, as codec names in order.
+# Matches the codec pipelines that an array may use, written as space-separated codec names.
 _CODECS = re.compile("(bytes|vlen-utf8) (blosc )?crc32c")
-# With more chunks than this, merely planning the reads would take minutes.
+# Arrays with more chunks than this are rejected, since merely planning the reads would take
+# minutes.
 _MAX_CHUNKS = 10_000_000
 # For files below this size, a plain read is faster than memory mapping.
 _MAPPED_BYTES = 100_000
@@ -73,9 +75,10 @@ def read_store(
 ) -> T:
     """Open a complete store of the given ``kind`` ("dataset" or "model"), and read from it.
 
-    ``read`` receives the arrays by name and the manifest. If it fails because the store was
-    replaced meanwhile, it is called again on the new store. Raises StoreFormatError if the store is
-    missing, damaged, incomplete, not written by dask_dml, or of another format version or kind.
+    Returns ``read(arrays, manifest)``, where ``arrays`` maps names to Zarr arrays and ``manifest``
+    is the store's metadata. If ``read`` fails because the store has just been overwritten, it is
+    called again on the new store. Raises StoreFormatError if the store is missing, damaged,
+    incomplete, not written by dask_dml, or of another format version or kind.
     """
     while True:
         manifest = _open_manifest(location, kind)
@@ -141,8 +144,8 @@ def check_free(
     """Check that a store of the given ``kind`` may be written to this location.
 
     Raises StoreExistsError if the location is occupied and ``overwrite`` is False, or if it holds
-    something other than a Zarr store of the same kind. Children named in ``ignored``, such as the
-    staging copy of the new store, are disregarded.
+    something other than a Zarr store of the same kind. Files and folders named in ``ignored``, such
+    as an unfinished copy of the new store, do not count as occupying the location.
     """
     is_file = location.folder is not None and location.folder.is_file()
     names = [] if is_file else [name for name in list_names(location) if name not in ignored]
@@ -164,7 +167,7 @@ def check_free(
 
 
 def _is_store(location: StoreLocation, names: Collection[str]) -> bool:
-    """Whether a folder with the children ``names`` is a store, or the remains of one."""
+    """Whether a folder that contains ``names`` is a Zarr store, possibly an incomplete one."""
     if any(name in METADATA_FILES or is_version(name) for name in names):
         return True
     return "X" in names and bool(sync(location.store.exists("X/zarr.json")))
@@ -188,7 +191,7 @@ def _explain_absence(location: StoreLocation) -> str:
 
 
 def read_manifest(location: StoreLocation) -> dict[str, Any]:
-    """Read the manifest of a store or staging copy; return {} if it is missing or damaged."""
+    """Read a store's ``dask_dml`` metadata. Returns {} if it is missing or damaged."""
     try:
         return _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
     except (FileNotFoundError, StoreFormatError):
@@ -220,7 +223,8 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
 
 def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
     """Atomically replace the metadata of a store's root group."""
-    # The reader checksums the parsed JSON, so we round-trip first to normalise tuples and keys.
+    # The reader computes the checksum after parsing the JSON, which turns tuples into lists and
+    # keys into strings. We apply the same conversion first, so that both checksums agree.
     plain = json.loads(json.dumps(manifest))
     attributes = {_KEY: plain | {"checksum": _checksum(plain)}}
     metadata = {"attributes": attributes, "zarr_format": 3, "node_type": "group"}
@@ -234,10 +238,10 @@ def _checksum(manifest: dict[str, Any]) -> int:
 
 
 def mark_complete(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]) -> None:
-    """Mark a staging copy as complete, and record the metadata checksums of the arrays ``names``.
+    """Mark a newly written store as complete, so that it can be opened.
 
-    Existing manifest entries, such as the writer, are kept, and the entries of ``manifest`` are
-    added.
+    The entries of ``manifest`` are added to the store's existing metadata, along with a checksum of
+    the metadata of each array in ``names``.
     """
     existing: Any = group.attrs.asdict()[_KEY]
     complete = {
@@ -308,8 +312,8 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     if array.dtype.kind == "T":
         texts = VLenUTF8().decode(blosc.decompress(content) if is_compressed else content)
         return np.reshape(texts, array.chunks)
-    # We decompress into a NumPy array because NumPy requests huge pages for large arrays. Blosc's
-    # own buffer uses small pages, and faulting those in takes longer than the decompression.
+    # We allocate the output ourselves, because NumPy requests huge memory pages for large arrays.
+    # Blosc's own buffer uses small pages, whose page faults take longer than the decompression.
     values = np.empty(array.chunks, array.dtype.newbyteorder("<"))
     if nbytes != values.nbytes:
         raise ValueError(f"it holds {nbytes} bytes, not {values.nbytes}")
@@ -342,8 +346,8 @@ def read_file(store: Store, key: str) -> memoryview:
 def _read_local(path: Path) -> memoryview:
     """Read a file, using a memory map where possible to save a copy.
 
-    Only files whose device number suggests a local disk are mapped. If a file server fails, a
-    process that reads from a memory map is killed instead of getting an exception.
+    Only files whose device number suggests a local disk are mapped. Mapping a file on a network
+    filesystem is unsafe: if the server fails, the process is killed instead of getting an error.
     """
     stat = path.stat()
     is_on_disk = os.name == "posix" and os.major(stat.st_dev) > 0
@@ -394,10 +398,12 @@ def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = 
 def write_chunk(
     array: ZarrArray, block_id: tuple[int, ...], values: Any, rows: Any = slice(0)
 ) -> NDArray[Any]:
-    """Write one chunk, and return ``values[rows]``, its rows in the dataset's random sample.
+    """Write one chunk, and return ``values[rows]``.
+
+    ``rows`` selects the rows of this chunk that belong to the dataset's stored random sample.
 
     Raises DataError if ``values`` does not have the shape of the chunk, and StoreError if the
-    staging copy that contains the array has been removed in the meantime.
+    unfinished store that contains the array has been deleted in the meantime.
     """
     region = chunk_region(array.shape, array.chunks, block_id)
     expected = tuple(stop - start for start, stop in region)
@@ -410,7 +416,7 @@ def write_chunk(
     if isinstance(array.store, LocalStore):
         folder = array.store.root
         if not (folder / METADATA_FILES[0]).exists():
-            # The staging copy had already been removed, and this late write recreated its folder.
+            # The unfinished store had already been deleted, and this write recreated its folder.
             rmtree(folder, ignore_errors=True)
             raise StoreError(f"{folder} was abandoned while a block was being written")
     sampled: NDArray[Any] = np.asarray(values)[rows]

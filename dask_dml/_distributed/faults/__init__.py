@@ -4,7 +4,7 @@ Detecting a hung worker
 -----------------------
 1. `worker_plugins`: the nanny notices within a second that its worker's process is stopped.
 2. `scheduler_plugin`: the fault monitor on the scheduler receives the nanny's report. If a process
-   hangs without being stopped, its Dask heartbeats are late instead, and the monitor probes it.
+   hangs while still running, the monitor notices that its heartbeats are late, and pings it.
 3. `detector`: the worker becomes *suspect*. If its process is stopped, it is declared *dead* after
    3 s. If the process is running, the worker remains suspect until it responds.
 4. `scheduler_plugin`: Dask stops assigning tasks to a suspect. A dead worker is evicted, and its

@@ -34,18 +34,20 @@ from dask_dml._distributed.faults.policy import FaultPolicy
 
 # Interval between calls to `FailureDetector.tick`, in seconds.
 TICK_S = 0.25
-# Timeout of a probe, in seconds.
+# Timeout of a probe, which is a ping sent to a worker whose heartbeat is late, in seconds.
 PROBE_S = 1.0
-# Minimum seconds between inquiries about one worker, and maximum number of inquiries per tick.
+# A worker whose heartbeat is late is checked (see `Inquire`) at most once every `_INQUIRY_S`
+# seconds. Each call to `FailureDetector.tick` starts at most `_INQUIRIES_PER_TICK` such checks.
 _INQUIRY_S = 1.0
 _INQUIRIES_PER_TICK = 5
 _PREDICT_S = 0.5
-# Number of other workers that are asked to probe an unresponsive worker.
+# Number of other workers that are asked to ping an unresponsive worker.
 _INDIRECT_PROBES = 3
-# A worker becomes suspect when its silence exceeds the acceptable pause by this many standard
-# deviations, which corresponds to phi = 8.
+# A worker is suspected of having failed if it stays silent for this many standard deviations of its
+# heartbeat interval beyond the tolerated time. This corresponds to phi = 8 in `PhiAccrual`.
 _DEVIATIONS = 5.612
-# Maximum fraction of workers drained at once because of predictions. At least one is allowed.
+# Workers that are predicted to fail are drained: their data is moved, and they are retired. At most
+# this fraction of the workers is drained at once, though one worker is always allowed.
 _DRAINED_FRACTION = 0.25
 
 # Lower bound on the standard deviation of heartbeat intervals, in seconds.
@@ -53,8 +55,8 @@ _MINIMUM_SIGMA_S = 0.1
 # Number of heartbeat intervals used to estimate their mean and variance, about 8 minutes' worth.
 _WINDOW = 1000
 
-# A worker's telemetry: the fraction of its memory limit in use, and that fraction's growth per
-# second.
+# The inputs for predicting the loss of a worker: the fraction of its memory limit that is in use,
+# and how much that fraction grows per second.
 FEATURES = ("memory_share", "memory_slope")
 HORIZON_S = 30.0
 KILLED_FRACTION = 0.95  # distributed.worker.memory.terminate
@@ -112,17 +114,18 @@ Action = Inquire | Suspect | Recover | Evict | Drain
 
 @dataclass(slots=True, eq=False)
 class _WorkerHealth:
-    """The detector's record of one worker. All times are read from a `PauseAwareClock`."""
+    """The failure detector's record of one worker. All times are read from a `PauseAwareClock`."""
 
     address: str
     detector: PhiAccrual
-    last_sign_s: float  # time of the last sign of life: a heartbeat or a direct probe's reply
+    last_sign_s: float  # time at which the worker last sent a heartbeat or answered a direct ping
     late_s: float = math.inf  # time at which the next heartbeat becomes overdue
-    asked_s: float = -math.inf  # time of the last inquiry
-    # Numbers of direct and indirect probes that have failed since the last sign of life.
+    asked_s: float = -math.inf  # time of the last `Inquire` action for this worker
+    # How many pings have failed since the worker was last heard from. The first field counts pings
+    # sent by the scheduler, and the second counts pings relayed through other workers.
     n_failed: int = 0
     n_failed_indirect: int = 0
-    n_indirect: int = 0  # number of indirect probes in the last inquiry
+    n_indirect: int = 0  # how many other workers the last `Inquire` asked to ping this worker
     # The process state that the nanny last reported in reply to `Inquire`. It is empty if the nanny
     # has not replied since the worker's last sign of life.
     process: str = ""
@@ -154,8 +157,9 @@ class FailureDetector:
         self._clock = PauseAwareClock(TICK_S)
         self._workers: dict[str, _WorkerHealth] = {}
         self._predicted_s = -math.inf
-        # The last tick at which all workers were silent, which suggests that the scheduler itself
-        # was cut off. Earlier silence does not count towards `policy.unreachable_s`.
+        # The last time at which all workers were silent at once, which suggests that the scheduler
+        # had lost its own network connection. When deciding whether a worker has been unreachable
+        # for too long, we only count its silence after this time.
         self._cut_off_s = -math.inf
         self.adapt(policy, interval_s)
 
@@ -169,12 +173,12 @@ class FailureDetector:
 
     @property
     def suspects(self) -> frozenset[str]:
-        """The workers that are suspect."""
+        """The workers that are suspected of having failed, but are not yet declared dead."""
         return frozenset(each.address for each in self._workers.values() if each.is_suspect)
 
     @property
     def draining(self) -> frozenset[str]:
-        """The workers that are being drained."""
+        """The workers whose data is being moved elsewhere because they are about to be lost."""
         return frozenset(each.address for each in self._workers.values() if each.is_draining)
 
     # -- reports --------------------------------------------------------------------------------
@@ -193,7 +197,7 @@ class FailureDetector:
     def record_heartbeat(
         self, worker: str, now_s: float, telemetry: tuple[float, ...] | None = None
     ) -> list[Action]:
-        """Record a heartbeat, along with the telemetry that the loss predictor uses."""
+        """Record a heartbeat. ``telemetry`` is the worker's memory usage from `MemoryGauge`."""
         health = self._workers.get(worker)
         if health is None:
             return []
@@ -205,7 +209,10 @@ class FailureDetector:
     def record_probe(
         self, worker: str, through: str | None, is_answered: bool, now_s: float
     ) -> list[Action]:
-        """Record a probe's outcome. ``through`` is the relaying worker, or None if direct."""
+        """Record whether a worker answered a ping.
+
+        ``through`` is the worker that relayed the ping, or None if the scheduler sent it directly.
+        """
         health = self._workers.get(worker)
         if health is None:
             return []
@@ -281,8 +288,8 @@ class FailureDetector:
         detector = health.detector
         detector.record_heartbeat(time_s)
         margin_s = max(min(_DEVIATIONS * detector.sigma_s, detector.pause_s), 0.0)
-        # The deadline is capped, so that a history of irregular heartbeats cannot delay an inquiry
-        # for long.
+        # The time until a heartbeat counts as overdue is capped. Otherwise a worker with a history
+        # of irregular heartbeats could be silent for a long time before we check on it.
         limit_s = max(self.policy.confirm_s, 2 * self._interval_s)
         health.late_s = time_s + min(detector.mean_s + margin_s, limit_s)
 
@@ -300,8 +307,9 @@ class FailureDetector:
     def _check_silence(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Mark the worker as suspect if its probes have failed or it has been silent too long."""
         silence_s = time_s - health.last_sign_s
-        # A starting worker may be silent for seconds. It is not suspected while its nanny sees the
-        # process running or, if no nanny has reported, for up to `policy.unreachable_s`.
+        # A worker that is importing modules or compiling may be silent for seconds, so we do not
+        # suspect it as long as its nanny reports that the process is running. Without a report
+        # from a nanny, we tolerate the silence for up to `policy.unreachable_s`.
         if self._is_starting(health.address) and (
             health.process in ("running", "swapping")
             or (not health.process and silence_s < self.policy.unreachable_s)
@@ -353,7 +361,10 @@ class FailureDetector:
     # -- predictions ----------------------------------------------------------------------------
 
     def _drain_predicted(self) -> list[Action]:
-        """Drain workers whose loss was predicted twice in a row: a few at a time, never all."""
+        """Return a `Drain` action for workers that were predicted to fail twice in a row.
+
+        Only a few workers are drained at a time, and at least one healthy worker is always kept.
+        """
         predictor = self.policy.predictor
         workers = self._workers.values()
         healthy = [health for health in workers if not (health.is_suspect or health.is_draining)]
@@ -387,9 +398,10 @@ class PhiAccrual:
     Phi is -log10 of the probability that the next heartbeat arrives even later than now. With
     normally distributed intervals, a threshold of phi = 8 gives one false alarm in 1e8 heartbeats.
 
-    The mean and variance are exponentially weighted and start from the nominal interval. Heartbeats
-    that arrive in a burst are not counted as short intervals. Long gaps are clipped to the longest
-    acceptable silence, so that one long pause does not mask the next.
+    The mean and variance of the intervals are exponentially weighted averages, initialised from the
+    nominal interval. Very short intervals are ignored, since they come from heartbeats that arrived
+    in a burst. Very long intervals are clipped, so that one long pause cannot inflate the estimates
+    enough to hide the next pause.
 
     References
     ----------
@@ -397,8 +409,9 @@ class PhiAccrual:
     """
 
     def __init__(self, pause_s: float, interval_s: float) -> None:
-        self.pause_s = pause_s  # acceptable silence in addition to the mean interval
-        self.interval_s = interval_s  # nominal interval, and lower bound of the mean
+        self.pause_s = pause_s  # seconds of silence that are tolerated beyond the mean interval
+        # The nominal time between heartbeats. The estimated mean is never lower than this.
+        self.interval_s = interval_s
         self.last_s = -math.inf  # time of the last heartbeat
         self._mean_s = interval_s
         self._variance = (interval_s / 4) ** 2
@@ -427,12 +440,12 @@ class PhiAccrual:
         return max(math.sqrt(self._variance), _MINIMUM_SIGMA_S)
 
     def phi(self, silence_s: float) -> float:
-        """Compute the suspicion level (0 or more) after ``silence_s`` seconds without heartbeat."""
+        """Compute phi, which grows from 0 with the time ``silence_s`` since the last heartbeat."""
         deviations = (silence_s - self.mean_s - self.pause_s) / self.sigma_s
         return max(float(-log_ndtr(-deviations)) / math.log(10.0), 0.0)
 
     def silence_s(self, deviations: float) -> float:
-        """Return the acceptable silence plus the given number of standard deviations."""
+        """Return how long a worker may be silent, with a margin of ``deviations`` times sigma."""
         return self.mean_s + self.pause_s + deviations * self.sigma_s
 
 
@@ -440,18 +453,18 @@ class PauseAwareClock:
     """A clock that stops while the scheduler itself is stalled.
 
     If the scheduler's event loop is blocked or its machine is suspended, heartbeats and replies go
-    unread, and the workers must not be blamed for the silence. This clock therefore excludes any
-    time by which a tick is more than ``slack_s`` late.
+    unread, and the workers must not be blamed for the silence. `tick` should be called every
+    ``tick_s`` seconds. If a call is more than ``slack_s`` late, the excess time is not counted.
     """
 
     def __init__(self, tick_s: float, slack_s: float = 0.5) -> None:
         self._usual_s = tick_s + slack_s
         self._paused_s = 0.0
         self._late_s = math.inf
-        self.resumed_s = -math.inf  # end of the last pause on this clock
+        self.resumed_s = -math.inf  # this clock's reading when the scheduler's last stall ended
 
     def time_s(self, now_s: float) -> float:
-        """Convert the caller's time to the time of this clock."""
+        """Return ``now_s`` minus the total time for which the scheduler has been stalled."""
         if now_s > self._late_s:
             self._paused_s += now_s - self._late_s
             self._late_s = now_s
@@ -459,14 +472,14 @@ class PauseAwareClock:
         return now_s - self._paused_s
 
     def tick(self, now_s: float) -> float:
-        """Record a tick and return its time on this clock."""
+        """Record that the scheduler is still running at ``now_s``, and return `time_s` for it."""
         time_s = self.time_s(now_s)
         self._late_s = now_s + self._usual_s
         return time_s
 
 
 class MemoryGauge:
-    """Computes one worker's telemetry from the memory usage reported in its heartbeats."""
+    """Tracks how full one worker's memory is and how fast it is filling, from its heartbeats."""
 
     def __init__(self) -> None:
         self._fractions: deque[tuple[float, float]] = deque()
@@ -499,7 +512,7 @@ def time_left_s(X: Array) -> Array:
 
 
 def expand(X: Array) -> Array:
-    """Transform `FEATURES` into the bounded inputs of the logistic regression."""
+    """Turn memory usage and its growth rate into the features of `Predictor`'s linear model."""
     fraction, slope = np.clip(X, [0.0, -_MAX_SLOPE], [1.0, _MAX_SLOPE]).T
     beyond_pause = np.maximum(fraction - _PAUSED_FRACTION, 0.0)
     growing_high = np.maximum(slope, 0.0) * fraction**2

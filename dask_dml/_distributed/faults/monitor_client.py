@@ -1,4 +1,4 @@
-"""The driver's side of the fault monitor, which starts the monitor and collects its events."""
+"""The client side of the fault monitor: starts the scheduler plugin and collects its events."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ _LOSSES = ("worker-lost", "worker-left", "worker-evicted")
 # Kinds of events that delay a round.
 _COSTLY = (*_LOSSES, "worker-suspected", "work-duplicated")
 
-# The open monitors of each client. They share one handler, since a client allows one per topic.
+# The open `MonitorClient` objects of each Dask client. They share a single event handler, because a
+# Dask client allows only one handler per topic.
 _monitors: weakref.WeakKeyDictionary[Client, set[MonitorClient]] = weakref.WeakKeyDictionary()
 _monitors_lock = threading.Lock()
 
@@ -50,7 +51,7 @@ class FaultReport:
     """An event from the scheduler, with extra details if it reports a lost worker."""
 
     event: FaultEvent
-    # Keys of the fit tasks that were assigned to the worker, in execution order.
+    # Keys of this package's tasks that were assigned to the lost worker, in execution order.
     processing: tuple[Any, ...] = ()
     # Whether a task in `processing` may have killed the worker, since no other cause is known.
     blamed: bool = False
@@ -60,9 +61,9 @@ class FaultReport:
 class MonitorClient:
     """Registers a fit with the scheduler's fault monitor, and receives the monitor's events.
 
-    A `FaultMonitorWarning` is issued if the scheduler rejects the plugin, in which case the fit
-    continues unmonitored, or if a part of the monitor fails later. Workers excluded by
-    ``restriction`` are not watched.
+    If the scheduler rejects the monitor plugin, a `FaultMonitorWarning` is issued and the fit
+    continues unmonitored. The same warning is issued if a part of the monitor fails later. Workers
+    excluded by ``restriction`` are not watched.
     """
 
     def __init__(
@@ -76,11 +77,11 @@ class MonitorClient:
         self._run_id = run_id
         self._restriction = restriction or Restriction()
         self._reports: deque[FaultReport] = deque()
-        # Workers that get no tasks, because they are suspect or being drained.
+        # Workers that must not be given tasks, because they are unresponsive or about to be lost.
         self.unavailable: frozenset[str] = frozenset()
         self.is_watching = False
-        # The effects of monitor failures that were warned about. Many workers may fail in the same
-        # way, and one warning is enough.
+        # The consequences of monitor failures that the user has already been warned about. Many
+        # workers may fail in the same way, and one warning is enough.
         self._warned_effects: set[str] = set()
         if policy.monitor:
             self._open(policy)
@@ -96,7 +97,8 @@ class MonitorClient:
         reports = []
         while self._reports:
             reports.append(self._reports.popleft())
-        # Warning here, in the fit's thread, lets the caller's warning filters stop the fit.
+        # Warnings are issued here, in the thread that runs the fit, so that the fit stops if the
+        # user has turned warnings into errors.
         for report in reports:
             if report.event.kind == "monitor-failed":
                 self._warn_of_failure(report.event)
@@ -114,12 +116,15 @@ class MonitorClient:
         return recipes
 
     def keep(self, keys: Iterable[Hashable], n_replicas: int) -> None:
-        """Maintain replicas of keys until `close`. Does nothing if the monitor is not running."""
+        """Ask the scheduler to keep ``n_replicas`` copies of each key until `close` is called.
+
+        This does nothing if the fault monitor is not running.
+        """
         if self.is_watching:
             self.ask("dml_keep", keys=list(keys), n_replicas=n_replicas)
 
     def publish(self, event: FaultEvent) -> None:
-        """Log an event of this fit, and publish it on `TOPIC`."""
+        """Log a fault event of this fit, and publish it as a Dask event that users can follow."""
         log_fault(event)
         try:
             self._client.log_event(TOPIC, event.as_message())
@@ -142,7 +147,7 @@ class MonitorClient:
         self.is_watching = False
         _monitors_of(self._client).discard(self)
         if not is_connected(self._client):
-            return  # The scheduler drops the runs of a disconnected client by itself.
+            return  # The scheduler unregisters the fits of a disconnected client automatically.
         try:
             self.ask("dml_unwatch")
         except (ClusterError, *SCHEDULER_ERRORS) as error:
@@ -228,7 +233,7 @@ class MonitorClient:
 
 
 def _monitors_of(client: Client) -> set[MonitorClient]:
-    """Return a client's set of open monitors, subscribing to fault events on first use."""
+    """Return a client's open `MonitorClient` objects. The first call subscribes to fault events."""
     with _monitors_lock:
         if (known := _monitors.get(client)) is not None:
             return known
@@ -246,13 +251,14 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
 
 
 class FaultLog:
-    """The fault events of one run since its last round, in the order they were reported."""
+    """Collects the fault events of one fit between two rounds, in the order they were reported."""
 
     def __init__(self, monitor: MonitorClient, run_id: str) -> None:
         self._monitor = monitor
         self._run_id = run_id
         self._events: list[FaultEvent] = []
-        # Number of events about new workers that `take_events` held back in earlier rounds.
+        # How many of `_events` are left over from earlier rounds. `take_events` holds back events
+        # about a new worker until its package version has been checked.
         self._n_carried_over = 0
 
     @property
@@ -279,7 +285,10 @@ class FaultLog:
     def report_worker(
         self, kind: str, worker: str, evidence: str, action: str, recomputed_blocks: int
     ) -> None:
-        """Add details to the monitor's event for this worker, or create one if there is none."""
+        """Report that a worker has joined or left, without duplicating the fault monitor's event.
+
+        If the monitor has already reported the same change, add the details to that event instead.
+        """
         kinds = _LOSSES if kind in _LOSSES else (kind,)
         for i, event in enumerate(self._events):
             if event.worker == worker and event.kind in kinds:
@@ -292,11 +301,14 @@ class FaultLog:
         self.report(kind, worker, evidence, action, recomputed_blocks)
 
     def take_events(self, extra_s: float, newcomers: Collection[str]) -> tuple[FaultEvent, ...]:
-        """Remove and return the events.
+        """Remove and return the collected events.
 
-        ``extra_s`` is how much longer than usual the round took. It is recorded as the cost of the
-        first worker loss or, failing that, of the first event that delays a round. Events about
-        ``newcomers`` are held back until those workers are admitted or rejected.
+        ``extra_s`` is how much longer than usual the round took. It is stored in the ``cost_s`` of
+        the first event that reports a lost worker. If no worker was lost, it is stored in the first
+        event of any kind that delays a round.
+
+        ``newcomers`` are new workers whose package version is still being checked. Events about
+        them are held back until they have been admitted or rejected.
         """
         events = [event for event in self._events if event.worker not in newcomers]
         self._events = [event for event in self._events if event.worker in newcomers]

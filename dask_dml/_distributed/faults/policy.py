@@ -36,15 +36,16 @@ class FaultPolicy:
     unreachable_s : float
         Seconds after which a worker is declared dead if neither it nor its nanny can be reached.
     loss_probability : float
-        A worker is drained if its predicted probability of being lost within 30 s is at least this.
+        If a worker's predicted probability of being lost within 30 s reaches this threshold, its
+        data is copied to other workers and it is retired.
     predictor : object, optional
-        The model that predicts this probability through its `probabilities` method. By default, a
-        pretrained model that ships with the package is used.
+        The model that predicts the probability of losing a worker. It must have a `probabilities`
+        method. By default, a pretrained model that ships with the package is used.
     restart : bool
         Whether the nanny of an evicted worker starts a new one.
     speculation_factor : float
-        A task counts as a straggler, and is duplicated, if it takes this many times the median
-        duration plus the time needed to send its blocks to another worker.
+        A slow task is duplicated on another worker once it has run for ``speculation_factor`` times
+        the median task duration, plus the time needed to send its blocks to that worker.
     retries : int
         Number of times that the same blocks are retried within one round after their worker died or
         ran out of memory. One more failure raises a `FitError`. Duplicates of straggling tasks do
@@ -52,7 +53,7 @@ class FaultPolicy:
     poison_deaths : int
         The fit fails if this many workers in a row die while evaluating the same block.
     replicas : int
-        Number of copies to keep of data that cannot be recomputed because it was scattered.
+        Number of copies to keep of data sent with `Client.scatter`, which Dask cannot recompute.
     wait_for_workers_s : float
         Seconds that a fit waits if the cluster has no workers or all of them are paused.
 
@@ -131,7 +132,7 @@ class FaultPolicy:
     def most_patient(self, other: FaultPolicy) -> FaultPolicy:
         """Combine the policies of two fits on one cluster, using the more lenient thresholds.
 
-        The predictor of this policy takes precedence.
+        If both policies have a ``predictor``, the one from ``self`` is used.
         """
         combined: dict[str, Any] = {
             "monitor": self.monitor or other.monitor,
@@ -154,7 +155,7 @@ class Restriction:
     workers: tuple[str, ...] = ()  # addresses, names or hosts; empty means any worker
     # Dask resources that each task needs.
     resources: Mapping[str, float] = field(default_factory=dict)
-    allow_other_workers: bool = False  # whether `workers` are only preferred
+    allow_other_workers: bool = False  # if True, `workers` is a preference, not a requirement
 
     @classmethod
     def current(cls) -> Self:
@@ -188,7 +189,7 @@ class Restriction:
     def threads(self, address: str, worker: Mapping[str, Any]) -> int:
         """Return how many tasks a worker can run at once, or 0 if the worker is excluded.
 
-        ``worker`` is the scheduler's identity dict for the worker.
+        ``worker`` is the dict that describes the worker in `Client.scheduler_info`.
         """
         if not (self.allow_other_workers or self.is_named(address, worker)):
             return 0
@@ -211,9 +212,10 @@ class Restriction:
 
 
 def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
-    """Collect the worker restrictions with which lazy arrays were created, for `dask.annotate`.
+    """Collect the `dask.annotate` worker restrictions under which the arrays were created.
 
-    Annotations that are set by an active `dask.annotate` take precedence, and are left out.
+    Returns keyword arguments for `dask.annotate`. An annotation is left out if it is also set by a
+    currently active `dask.annotate`, because the active value takes precedence.
     """
     annotations: dict[str, Any] = {}
     unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()

@@ -33,8 +33,9 @@ from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 METADATA_URL = "http://169.254.169.254"
 DMI_FOLDER = Path("/sys/class/dmi/id")
-# Strings that identify a provider's VMs, in a DMI field or, for sandboxes that hide DMI, in an
-# environment variable. Credentials and regions are not used, since laptops have them too.
+# Strings that identify a provider's VMs. We look for them in the firmware's hardware description
+# (DMI) and, because some sandboxes hide DMI, in environment variables. Variables for credentials or
+# regions are no evidence of a VM, since they are set on laptops too.
 DMI_EVIDENCE = (
     ("aws", "sys_vendor", "Amazon EC2"),
     ("aws", "bios_version", "amazon"),  # instances on Xen
@@ -118,7 +119,7 @@ class PreemptionWatch:
         self._providers = {n: read for n, read in PROVIDERS.items() if provider in ("auto", n)}
         if heed_rebalance and "aws" in self._providers:
             self._providers["aws"] = partial(_read_aws, heed_rebalance=True)
-        self.source = ""  # the provider that responded; empty until one does
+        self.source = ""  # name of the cloud provider whose service has responded, or "" if none
         self._next_poll_s = -math.inf
         self._pause_s = FIRST_PAUSE_S
 
@@ -198,8 +199,8 @@ async def _read_azure(send: SendRequest, now_s: float) -> Notices:
     path = "/metadata/instance/compute/name?api-version=2020-09-01&format=text"
     if not (machine := _read_token(await send(path, header))):
         return None
-    # The response lists the events of other VMs in the same availability or scale set too. The
-    # first response may take minutes.
+    # The response also lists events for other VMs in the same availability set or scale set, so we
+    # filter by machine name. Azure may take minutes to answer the first such request.
     path = "/metadata/scheduledevents?api-version=2020-07-01"
     notices = []
     for event in _json_object(await send(path, header)).get("Events") or ():
@@ -219,7 +220,10 @@ PROVIDERS: dict[str, Callable[[SendRequest, float], Awaitable[Notices]]] = {
 
 
 def _read_token(response: HTTPResponse) -> str:
-    """Return the body of a successful response if it is one word, or else "" (e.g. for HTML)."""
+    """Return the body of a successful response if it is a single word, and otherwise "".
+
+    This rejects unrelated responses, such as an HTML page.
+    """
     text = response.body.decode("utf-8", errors="replace").strip()
     return text if response.code == 200 and WORD.fullmatch(text) else ""
 

@@ -7,8 +7,9 @@ An error in a background task of the monitor or a helper is published as a "moni
 
 Dask fails a task once more than ``distributed.scheduler.allowed-failures`` workers have died while
 it was assigned to them, whether or not the task was to blame. Fits manage their own retries (see
-`retries`), so the monitor presets Dask's counter when a fit's task starts: Dask then retries a
-first attempt once, and never retries later attempts. Evicted and drained workers do not count.
+`retries`), so the monitor raises Dask's failure count for each of a fit's tasks when it starts. As
+a result, Dask retries an original task once, and never retries a task that is itself a retry.
+Workers that the monitor removes from the cluster do not count as deaths.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ from dask_dml.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 NAME = "dml-fault-monitor"
-# The topic on which fits receive fault events. A client can have only one handler per topic, so
-# `TOPIC` is left free for the user's handler.
+# The Dask event topic on which fits receive fault events. Fits cannot use the public `TOPIC`,
+# because a client can have only one handler per topic and the user may want to set their own.
 FEED = "dml-faults-feed"
 # Seconds for which the monitor stays installed after the last fit has ended.
 LINGER_S = 30.0
@@ -77,25 +78,31 @@ class _Run:
     client: str
     policy: FaultPolicy
     restriction: Restriction
-    # The rendezvous of each asynchronous or peer-to-peer training phase, by phase number.
+    # Maps the number of each asynchronous or peer-to-peer training phase to the `Rendezvous` that
+    # keeps track of the peers taking part in it.
     rendezvous_by_phase: dict[int, Rendezvous] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class _Watched:
-    """The monitor's record of a worker that at least one run may use."""
+    """The fault monitor's record of a worker that at least one running fit may use."""
 
     n_threads: int
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
-    # Kinds of tasks that the worker has completed, so their code is already imported and compiled.
+    # The kinds of task (see `kind_of`) that this worker has completed. It has already imported and
+    # compiled the code for these.
     known_kinds: set[str] = field(default_factory=set)
-    has_notice: bool = False  # its machine will be preempted
-    is_paused: bool = False  # paused by the monitor, as opposed to by its own memory limit
-    is_closing: bool = False  # it has notified the scheduler that it is closing
-    # Kind and evidence of the event to publish when the worker is removed on request.
+    has_notice: bool = False  # whether the cloud has announced that the machine will be preempted
+    # Whether the monitor has paused the worker. This is False if the worker has paused itself
+    # because its memory is full.
+    is_paused: bool = False
+    is_closing: bool = False  # whether the worker has told the scheduler that it is closing
+    # If the worker is removed deliberately, a `FaultEvent` is published with these two values as
+    # its `kind` and `evidence`.
     reason: tuple[str, str] = ("worker-left", "retired on request")
-    # "monitor-failed" events from this worker's helper plugins, kept to inform later fits too.
+    # The "monitor-failed" events from our plugins on this worker and its nanny. They are kept so
+    # that fits which start later are told about them too.
     failures: list[dict[str, Any]] = field(default_factory=list)
 
 
@@ -107,10 +114,13 @@ def log_fault(event: FaultEvent) -> None:
 
 
 class FaultMonitor(SchedulerPlugin):
-    """Watches a cluster's workers on behalf of all fits, until ``linger_s`` after the last one.
+    """A scheduler plugin that watches a cluster's workers on behalf of all running fits.
 
-    The ``dml_*`` methods are registered as scheduler handlers. Those called by fits never return
-    None, because Dask replies with None when a handler does not exist.
+    It removes itself ``linger_s`` seconds after the last fit has ended. Each fit is identified by
+    its run ID, which the methods receive as ``run``.
+
+    The ``dml_*`` methods are registered as scheduler handlers. The handlers that fits call never
+    return None, because Dask replies with None when a handler does not exist.
     """
 
     name = NAME
@@ -167,10 +177,10 @@ class FaultMonitor(SchedulerPlugin):
     def dml_watch(
         self, run: str, client: str, version: str, demands: bytes
     ) -> tuple[list[str], list[dict[str, Any]]]:
-        """Watch the workers for a run, until `dml_unwatch` is called or the client disconnects.
+        """Watch the workers for a fit, until `dml_unwatch` is called or the client disconnects.
 
-        ``demands`` is the run's pickled `FaultPolicy` and `Restriction`. Returns the workers that
-        the fit must not use, and the events about helpers that have failed earlier.
+        ``demands`` is the fit's pickled `FaultPolicy` and `Restriction`. Returns the workers that
+        the fit must not use, and any earlier failure events from our worker and nanny plugins.
         """
         if version != __version__:
             raise ClusterError(
@@ -186,8 +196,7 @@ class FaultMonitor(SchedulerPlugin):
         for worker in self._scheduler.workers:
             if worker not in self._workers:
                 self._watch_worker(worker)
-        # Subscribing here, rather than from the client, ensures that no event after this reply is
-        # missed.
+        # The client is subscribed here, before we reply, so that it cannot miss any later event.
         self._scheduler.subscribe_topic(FEED, client)
         self._adapt()
         for suspect in self._detector.suspects:
@@ -195,13 +204,16 @@ class FaultMonitor(SchedulerPlugin):
         return self._unavailable, [each for w in self._workers.values() for each in w.failures]
 
     def dml_unwatch(self, run: str) -> bool:
-        """Stop watching the workers on behalf of a run."""
+        """Stop watching the workers for the fit with the ID ``run``."""
         self._get_run(run)
         self._drop([run])
         return True
 
     def dml_recipe(self, run: str, keys: Sequence[Any]) -> bytes:
-        """Return the pickled graphs that recompute keys, except keys based on scattered data."""
+        """Return a pickled dict that maps each key to a task graph that recomputes it.
+
+        Keys that depend on scattered data cannot be recomputed, and are omitted.
+        """
         self._get_run(run)
         recipes = {
             key: tasks for key in keys if (tasks := self._collect_ancestors(key)) is not None
@@ -209,12 +221,15 @@ class FaultMonitor(SchedulerPlugin):
         return bytes(dumps(recipes))
 
     def dml_keep(self, run: str, keys: Sequence[Any], n_replicas: int) -> bool:
-        """Maintain ``n_replicas`` copies of each key for as long as the run is watched."""
+        """Maintain ``n_replicas`` copies of each key until the fit with the ID ``run`` ends."""
         self._replicas.keep(run, keys, n_replicas, self._get_run(run).restriction.allows)
         return True
 
     async def dml_call(self, run: str, call: tuple[Any, ...]) -> list[RPCResult]:
-        """Forward a `RoundRequest` to the workers; see `rpc`."""
+        """Forward a request to evaluate a query to the workers, and return their results.
+
+        ``call`` holds the fields of a `RoundRequest`; see `rpc`.
+        """
         request = RoundRequest(*call)
         subtree = {
             w: shards for w, shards in request.subtree.items() if w in self._helpers.equipped
@@ -222,9 +237,10 @@ class FaultMonitor(SchedulerPlugin):
         return await forward_rpc(self._scheduler.rpc, request._replace(subtree=subtree))
 
     def dml_directory(self, run: str, phase: int, message: bytes) -> bytes | None:
-        """Handle a peer's message to the `Rendezvous` of a training phase.
+        """Pass a peer's message to the `Rendezvous` that tracks the peers, and return the reply.
 
-        A slow peer may send one after the run has ended. That is no error, and the reply is None.
+        This serves asynchronous and peer-to-peer training. A slow peer may send a message after
+        the fit has ended, in which case the reply is None.
         """
         if run not in self._runs:
             return None
@@ -263,7 +279,7 @@ class FaultMonitor(SchedulerPlugin):
         return sorted(self._detector.suspects | self._detector.draining)
 
     def _drop(self, runs: Collection[str]) -> None:
-        """Stop watching the workers on behalf of the given runs."""
+        """Stop watching the workers for the fits with the given run IDs."""
         clients = set()
         for name in runs:
             run = self._runs.pop(name)
@@ -279,7 +295,7 @@ class FaultMonitor(SchedulerPlugin):
             self._linger()
 
     def _adapt(self) -> None:
-        """Update the detector with the most lenient policy of all runs.
+        """Update the failure detector with the most lenient thresholds of all running fits.
 
         The expected heartbeat interval is updated too, since it grows with the number of workers.
         """
@@ -300,7 +316,7 @@ class FaultMonitor(SchedulerPlugin):
             )
 
     def _watch_worker(self, worker: str) -> None:
-        """Start watching a worker if at least one run may use it."""
+        """Start watching a worker if at least one running fit may use it."""
         ws = self._scheduler.workers[worker]
         if any(run.restriction.allows(ws) for run in self._runs.values()):
             self._workers[worker] = _Watched(ws.nthreads)
@@ -341,15 +357,16 @@ class FaultMonitor(SchedulerPlugin):
         )  # fmt: skip
 
     def remove_client(self, scheduler: Scheduler, client: str) -> None:
-        """Stop watching on behalf of the runs of a client that has disconnected."""
+        """Unregister all fits of a client that has disconnected."""
         self._drop([name for name, run in self._runs.items() if run.client == client])
 
     def transition(
         self, key: Any, start: str, finish: str, *args: Any, stimulus_id: str, **kwargs: Any
     ) -> None:
-        """Limit Dask's own retries of a fit's tasks, and record the kinds of finished tasks.
+        """Limit Dask's retries of a fit's tasks, and record which kinds each worker has finished.
 
-        Dask may retry a shard's first attempt once, and later attempts not at all.
+        Fits manage their own retries. Dask may therefore retry an original task only once, and may
+        not retry a task that is itself a retry or a speculative copy.
         """
         if not ("processing" in (start, finish) and self._runs and is_ours(key)):
             return
@@ -362,9 +379,9 @@ class FaultMonitor(SchedulerPlugin):
             task.suspicious = max(task.suspicious, allowed if number else allowed - 1)
 
     def log_event(self, topic: str, msg: Any) -> None:
-        """Record why a worker is leaving, and publish the failures of helper plugins.
+        """Record why a worker is leaving, and publish failures of our worker and nanny plugins.
 
-        Dask logs the reason for a removal, but does not pass it to `remove_worker`.
+        We take the reason from Dask's event log, because Dask does not pass it to `remove_worker`.
         """
         if not isinstance(msg, dict):
             return
@@ -391,8 +408,9 @@ class FaultMonitor(SchedulerPlugin):
                 self._run_stranded()
 
     def _suspend_detection(self, evidence: str) -> None:
-        """Tell the fits that `_watch` has failed. The next fit that starts will restart it."""
-        # Suspects are reset to healthy, because nothing would notice their recovery any more.
+        """Tell the fits that the monitoring loop has crashed. The next fit will restart it."""
+        # Workers that were suspected of failure are treated as healthy again. Without the loop,
+        # nothing would notice their recovery, and they would stay paused forever.
         suspects = self._detector.suspects
         for worker in suspects:
             self._detector.add_worker(worker, time.monotonic())
@@ -422,7 +440,8 @@ class FaultMonitor(SchedulerPlugin):
         """Schedule waiting tasks that are allowed to run on any worker.
 
         If a task's preferred worker leaves while no other worker is running, Dask marks the task as
-        unrunnable. It stays so after new workers join, despite ``allow_other_workers=True``.
+        unrunnable. Dask does not reschedule it when new workers join, even if it was submitted with
+        ``allow_other_workers=True``.
 
         Tasks that belong to no fit are scheduled too, because they may compute a fit's data.
         """
@@ -434,7 +453,8 @@ class FaultMonitor(SchedulerPlugin):
     def _is_starting(self, worker: str) -> bool:
         """Whether a worker may be busy importing modules and compiling kernels.
 
-        This is assumed until it has finished a fit's task, and while it has a task of a new kind.
+        We assume so if the worker has not yet finished any task of a fit, or if it is assigned a
+        kind of task that it has not finished before.
         """
         known = self._workers[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
@@ -443,7 +463,7 @@ class FaultMonitor(SchedulerPlugin):
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
         """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.
 
-        Returns False if no run currently uses the worker. The worker then repeats its report.
+        Returns False if no fit currently uses the worker. The worker then repeats its report.
         """
         if not self._runs or worker not in self._workers:
             return False
@@ -479,11 +499,14 @@ class FaultMonitor(SchedulerPlugin):
             self._report(self._detector.record_process, worker, state)
 
     def _report(self, record: Callable[..., list[Action]], *report: Any) -> None:
-        """Pass an observation to the detector and execute its verdicts, if any fit is active."""
+        """Call the detector method ``record``, and execute the actions that it returns.
+
+        This does nothing if no fit is running, or if the monitoring loop has crashed.
+        """
         if self._runs and not self._watching.done():
             self._execute(record(*report, time.monotonic()))
 
-    # -- carrying out verdicts --------------------------------------------------------------
+    # -- executing the failure detector's decisions -----------------------------------------
 
     def _execute(self, actions: Iterable[Action]) -> None:
         spawn = self._helpers.spawn
@@ -514,7 +537,7 @@ class FaultMonitor(SchedulerPlugin):
             self._set_status(ws, "paused")
 
     def _resume(self, worker: str, status: str = "running") -> None:
-        """Undo `_pause`, restoring ``status``, the status that the worker itself reports."""
+        """Undo `_pause`. ``status`` is the worker's actual status, "running" or "paused"."""
         ws = self._scheduler.workers.get(worker)
         if self._workers[worker].is_paused and ws is not None and ws.status == Status.paused:
             self._set_status(ws, status)
@@ -544,8 +567,8 @@ class FaultMonitor(SchedulerPlugin):
             worker, stimulus_id=f"dml-evict-{time.time()}", expected=True, close=False
         )
         if stream is not None:
-            # If this connection were left to close later, Dask would then remove whichever worker
-            # has taken over the address.
+            # Close the old worker's connection now. Dask removes a worker by address when its
+            # connection closes, and a new worker may have taken over that address later on.
             stream.abort()
         await self._restart(worker, ws.nanny)
 
@@ -601,7 +624,7 @@ class FaultMonitor(SchedulerPlugin):
     ) -> None:
         """Log a `FaultEvent` and publish it on both topics, if any fit is active.
 
-        The ``extra`` entries are only read by fits; see `monitor_client.FaultReport`.
+        ``extra`` holds additional `FaultReport` fields, which are meant for fits rather than users.
         """
         if self._runs:
             event = FaultEvent(time.time(), kind, worker, evidence, action, cost_s)
@@ -622,15 +645,16 @@ def _explain_loss(stimulus_id: str) -> str:
 
 
 class KeepReplicas(ActiveMemoryManagerPolicy):
-    """Maintains replicas of data that cannot be recomputed, for runs that request them.
+    """Keeps several replicas of data that cannot be recomputed, for fits that request them.
 
-    Dask's `ReduceReplicas` policy drops all but one replica every two seconds. While any run needs
-    replicas, this policy replaces `ReduceReplicas` and delegates all other keys to it.
+    Dask's `ReduceReplicas` policy drops all but one replica every two seconds. While any fit needs
+    replicas, this policy takes its place, and applies `ReduceReplicas` only to the other keys.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        # For each run: its keys, the number of replicas, and a test for permitted workers.
+        # Maps each fit's run ID to the keys to replicate, the number of replicas, and a function
+        # that returns whether a worker may hold them.
         self._kept: dict[str, tuple[Collection[Key], int, Callable[[WorkerState], bool]]] = {}
         self._reducers: list[ReduceReplicas] = []
 
@@ -650,7 +674,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         self._kept[run] = keys, n_replicas, is_allowed
 
     def drop(self, run: str) -> None:
-        """Hand a run's keys back to Dask's own policy. Does nothing if the run has no keys."""
+        """Stop maintaining the replicas that the fit ``run`` requested, if there are any."""
         if self._kept.pop(run, None) is not None and not self._kept:
             self.manager.policies.discard(self)
             self.manager.policies.update(self._reducers)

@@ -46,7 +46,8 @@ _RETRY_S = 3.0
 _POLL_S = 0.05
 # Maximum number of workers and nannies on which plugins are installed concurrently.
 _MAX_CONCURRENT_INSTALLS = 32
-# The topic on which workers report JIT compilation, and the logger that emits those messages.
+# The Dask event topic on which workers report JIT compilation, and the name of the logger whose
+# messages are forwarded to that topic.
 COMPILING, COMPILING_LOGGER = "dml-compiling", "dask_dml._matrix.kernels.jit"
 # The topic on which workers and nannies tell the fault monitor that a background loop has failed.
 FAILURES_TOPIC = "dml-plugin-failures"
@@ -76,7 +77,7 @@ def run_in_background(
 
 
 class Helpers:
-    """Installs the helper plugins from the scheduler, and calls their handlers.
+    """Runs on the scheduler, installs our worker and nanny plugins, and calls their handlers.
 
     The plugins are not registered with the scheduler in the usual way, because a worker that lacks
     this package, or has a different version, would then be unable to join the cluster.
@@ -88,7 +89,8 @@ class Helpers:
     def __init__(self, scheduler: Scheduler, on_failure: Callable[[str], None]) -> None:
         self._scheduler = scheduler
         self._on_failure = on_failure
-        # The names are unique because a previous monitor may still be removing its own plugins.
+        # The plugin names get a random suffix, so that they cannot clash with those of a previous
+        # fault monitor that is still removing its own plugins.
         name = secrets.token_hex(4)
         self._worker_helper = WorkerHelper(f"dml-worker-{name}")
         self._nanny_helper = NannyHelper(f"dml-nanny-{name}")
@@ -98,7 +100,7 @@ class Helpers:
         self.equipped: set[str] = set()
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Run a coroutine in the background, until `stop` at the latest."""
+        """Run a coroutine in the background. It is cancelled if `stop` is called."""
         task = run_in_background(work, self._on_failure)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -120,7 +122,7 @@ class Helpers:
             self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
 
     def remove_all(self) -> None:
-        """Remove the plugins. Installations in progress finish first and then undo themselves."""
+        """Remove the plugins. Any that are still being installed are removed once that is done."""
         self._is_leaving = True
         for server in self.equipped:
             self.spawn(self._remove(server))
@@ -166,7 +168,7 @@ class Helpers:
 class NannyHelper(NannyPlugin):
     """Inspects and restarts the worker process, and notifies the scheduler if it is stopped.
 
-    The process state tells a worker that was stopped by a signal from one that is merely busy.
+    Inspecting the process shows whether a silent worker was stopped by a signal or is merely busy.
     """
 
     def __init__(self, name: str) -> None:
@@ -192,10 +194,11 @@ class NannyHelper(NannyPlugin):
     async def _report_stops(self) -> None:
         """While the process is stopped, report twice a second how long it has been stopped.
 
-        If the process has used CPU time since the last check, the count restarts from zero.
+        If the process has used CPU time since the last check, the duration is reset to zero.
         """
         before, since_s = None, 0.0
-        # The nanny sets the plugin up again for each new worker, which may replace this instance.
+        # The nanny sets up its plugins again for each new worker process. If that replaces this
+        # instance with another one, the loop ends.
         while self._nanny.plugins.get(self.name) is self:
             await asyncio.sleep(_INSPECT_S)
             pid, now_s = self._nanny.pid, time.monotonic()
@@ -229,8 +232,9 @@ class NannyHelper(NannyPlugin):
             if not self._is_starting:
                 if nanny.status == Status.closing_gracefully:
                     nanny.status = Status.running
-                # We send SIGKILL first. A process that resumed during the grace period would see
-                # that it had been removed and close its nanny, which would kill the new process.
+                # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped
+                # process resumed during that period, it would find that the scheduler had removed
+                # it and would shut down its nanny. That would also kill the replacement worker.
                 with suppress(psutil.NoSuchProcess):
                     if nanny.pid is not None:
                         psutil.Process(nanny.pid).kill()
@@ -265,7 +269,7 @@ def inspect_process(pid: int | None) -> tuple[str, float]:
 
 
 class WorkerHelper(WorkerPlugin):
-    """Probes other workers, serves and forwards RPCs, and reports preemption notices.
+    """A worker plugin that pings other workers, answers RPCs and reports cloud preemption notices.
 
     The worker's Dask configuration may set ``dml.preemption.provider``, ``dml.preemption.url`` and
     ``dml.preemption.heed-rebalance``; see `PreemptionWatch`.
@@ -322,7 +326,11 @@ class WorkerHelper(WorkerPlugin):
         return str(self._worker.status.name)
 
     async def handle_rpc(self, call: tuple[Any, ...]) -> RPCResult:
-        """Evaluate this worker's shards, and forward the `RoundRequest` to its subtree."""
+        """Evaluate a query on this worker's blocks, and forward the request to further workers.
+
+        Requests fan out along a tree of workers. The result combines this worker's result with
+        those of the workers below it. ``call`` holds the fields of a `RoundRequest`.
+        """
         request = RoundRequest(*call)
         own_result, subtree_results = await asyncio.gather(
             asyncio.to_thread(self._resident.evaluate, request),
@@ -343,9 +351,9 @@ class WorkerHelper(WorkerPlugin):
         return self._transport.address, self._key
 
     def _handle_direct_rpc(self, message: Message) -> Message:
-        # Pin this thread to the worker's share of the CPU cores, except in two cases. A worker with
-        # several threads may start new ones from here, which would inherit the pinning. A worker
-        # inside the client's process would compete for the client's GIL.
+        # Pin this thread to the worker's share of the CPU cores. We skip this if the worker has
+        # several threads, because any threads started from here would inherit the pinning. We also
+        # skip it if the worker runs inside the client's process, where both compete for the GIL.
         if self._worker.state.nthreads == 1 and self._has_own_process:
             pin_to_cores(*message.values["share"])
         result = self._resident.evaluate(RoundRequest(*message.values["call"]), n_inline=1)
@@ -384,8 +392,9 @@ def importer() -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and makes the worker ignore Ctrl-C.
 
     The function is defined locally so that it is pickled by value, and can therefore be sent to
-    workers that lack the package. It imports in a thread of its own, not one of asyncio's. An
-    exiting process would wait for an asyncio thread, longer than its nanny allows.
+    workers that lack the package. The import runs in a dedicated thread rather than in asyncio's
+    thread pool. A worker waits for that pool when it exits, and a slow import could delay the exit
+    for longer than the nanny allows.
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """

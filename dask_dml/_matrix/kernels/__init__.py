@@ -3,8 +3,8 @@
 The compiled kernels give bit-for-bit identical results whatever the CPU type, the number of
 threads, the installed libraries or the alignment of a block in memory. To guarantee this, every sum
 has a fixed order, floating-point operations are never fused or reassociated, and exponentials and
-logarithms use our own polynomial approximations. The sub-block sizes are part of the summation
-order, so changing them changes the last bits of fitted models.
+logarithms use our own polynomial approximations. Rows are summed in batches, so changing a batch
+size changes the order of summation, and with it the last bits of fitted models.
 
 Products through BLAS, such as `products.add_outer_products`, are exempt from this guarantee. Their
 last bits may depend on the BLAS library and the CPU type.
@@ -16,9 +16,9 @@ last bits may depend on the BLAS library and the CPU type.
 - `sparse`, `codes`: sums over CSR rows, and over rows of numeric values and category codes;
 - `jit`: compilation, with a disk cache keyed by a hash of the sources.
 
-Kernels take related values as records with named fields; see `jit.record` and `jit.record_dtype`.
-A kernel reads the arrays of a record into local variables before its loops, because numba may
-update a reference count on each access.
+Related arguments are passed to kernels as named tuples or structured arrays; see `jit.record` and
+`jit.record_dtype`. A kernel assigns the arrays of a named tuple to local variables before its
+loops, because numba may update a reference count each time a field is accessed.
 
 Import these modules lazily, inside functions: numba is slow to import, and only the processes that
 evaluate blocks need it.

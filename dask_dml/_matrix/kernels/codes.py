@@ -1,4 +1,4 @@
-"""Kernels for rows of numeric values and category codes that never build the one-hot encoding.
+"""Kernels for numeric and categorical features. They use category codes instead of one-hot columns.
 
 A code identifies the one-hot column that is 1 in its row. A row with m numeric values and k codes
 therefore contributes about ``(m + k)**2 / 2`` products to a Gram matrix, regardless of the number
@@ -12,7 +12,7 @@ category, starting with the categories of the largest group. A category's strip 
 1. its products with the numeric columns and the column of ones;
 2. its products with the categories of all smaller groups, smallest group first.
 
-With this order, a category has the same offset in every strip that contains it.
+With this order, the product with a given category is at the same offset in every strip that has it.
 
 Every sum has a fixed order, which depends on the shape of the block but not on the CPU.
 """
@@ -38,22 +38,28 @@ from dask_dml._utils.typing import Array
 _PANEL_ROWS = 64
 # Checking this many leading rows almost always shows that a categorical feature is not constant.
 _PROBE_ROWS = 64
-# A one-hot column with at least this fraction of the total weight is all ones, up to rounding.
+# A one-hot column is treated as constant if its ones carry at least this fraction of the total
+# sample weight.
 _CONSTANT_FRACTION = 1.0 - 1e-13
 
 
 class _Layout(NamedTuple):
-    """Where each group of categories is located among the columns and in the Gram table."""
+    """Where each categorical feature is located in X and in the flat array of Gram matrix sums.
 
-    offsets: NDArray[np.int64]  # column of each group's first category, shape (c,)
-    # `order`, `start` and `width` have one entry per group, sorted by decreasing group size.
-    order: NDArray[np.int64]  # original index of the group
-    start: NDArray[np.int64]  # index of the group's first strip in the table
-    # Length of each of the group's strips. This is also the position at which the products with
-    # this group's categories start within any strip of a larger group.
+    The flat array has one contiguous *strip* of sums per category; see the module's docstring.
+    """
+
+    offsets: NDArray[np.int64]  # index of each categorical feature's first one-hot column
+    # `order`, `start` and `width` have one entry per categorical feature, starting with the feature
+    # that has the most categories.
+    order: NDArray[np.int64]  # the feature's index among the categorical features of X
+    start: NDArray[np.int64]  # where the sums for the feature's first category start
+    # The number of sums stored for each of the feature's categories. The same number is also an
+    # offset: in the strips of features earlier in `order`, the products with this feature start
+    # there.
     width: NDArray[np.int64]
     n_padded: int  # number of numeric columns plus one, rounded up to a multiple of eight
-    size: int  # length of the table
+    size: int  # length of the flat array of sums
 
 
 @functools.cache
@@ -74,7 +80,7 @@ class CodedRows:
 
     numbers: NDArray[Any]  # shape (n, m), float32 or float64
     codes: NDArray[np.int32]  # shape (n, c); a negative code means no category
-    sizes: tuple[int, ...]  # number of categories in each group
+    sizes: tuple[int, ...]  # number of categories of each categorical feature
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -101,7 +107,7 @@ class CodedRows:
         self._run(_add_gradient, self._pad(shift), value, residuals, gradient)
 
     def start_gram(self) -> Array:
-        """Return a Gram table filled with zeros."""
+        """Return a flat array of zeros in which `add_gram` accumulates the Gram matrix."""
         return np.zeros(self._layout.size)
 
     def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
@@ -130,7 +136,7 @@ class CodedRows:
         return _lay_out(self.numbers.shape[1], self.sizes)
 
     def _pad(self, shift: Array) -> Array:
-        """Return the shift of the numeric columns, padded with zeros to a multiple of eight."""
+        """Return the numeric columns' entries of `shift`, zero-padded to whole SIMD vectors."""
         padded, m = np.zeros(self._layout.n_padded), self.numbers.shape[1]
         padded[:m] = shift[:m] if len(shift) else 0.0
         return padded
@@ -141,10 +147,10 @@ class CodedRows:
 
 
 def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Array) -> Array:
-    """Expand a Gram table into the Gram matrix of the centred columns and a column of ones.
+    """Return the Gram matrix of the centred columns and a column of ones.
 
-    The numeric columns are already centred in the table, so only the one-hot columns are centred
-    here.
+    ``table`` is the flat array of sums that `CodedRows.add_gram` accumulated. Its numeric columns
+    are already centred, so only the one-hot columns are centred here.
     """
     upper = _expand_gram(table, n_numbers, sizes)
     implied = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
@@ -159,7 +165,7 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
 
 
 def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
-    """Expand a Gram table into the upper triangle of a matrix of shape (p + 1, p + 1)."""
+    """Unpack the flat array of sums into the upper triangle of a (p + 1, p + 1) Gram matrix."""
     layout, ones = _lay_out(n_numbers, sizes), n_numbers + sum(sizes)
     upper = np.zeros((ones + 1, ones + 1))
     numbers = table[: layout.n_padded**2].reshape(layout.n_padded, -1)
@@ -323,9 +329,9 @@ def _add_gram(
 
 @inlined
 def _make_panels(n_padded: int, n_numbers: int) -> Array:
-    """Allocate panels, each of which holds eight consecutive columns of a batch of rows.
+    """Allocate a buffer for a batch of rows, split into panels of eight columns for SIMD loads.
 
-    The column that follows the numeric columns is filled with ones.
+    The column after the last numeric one is filled with ones, for the intercept.
     """
     panels = np.zeros((n_padded // LANES, _PANEL_ROWS, LANES))
     panels[n_numbers // LANES, :, n_numbers % LANES] = 1.0
@@ -334,11 +340,12 @@ def _make_panels(n_padded: int, n_numbers: int) -> Array:
 
 @inlined
 def _fill(numbers: Any, first: int, m: int, shift: Array, panels: Array) -> None:
-    """Copy `m` rows of numeric values into the panels, subtracting the shift."""
+    """Copy `m` rows, starting at row `first`, into the buffer `panels`, and subtract `shift`."""
     n_numbers = numbers.shape[1]
     for j in range(0, n_numbers, LANES):
         off, start = load(shift, j), j * _PANEL_ROWS
-        # A load of eight values may run past the end of a row, but must stay within the array.
+        # A SIMD load reads eight values, so it may run past the end of a row. `n_safe` counts the
+        # rows for which it stays inside the array. The other rows are copied value by value.
         n_safe = min(m, (numbers.size - LANES - j) // n_numbers + 1 - first)
         for i in range(n_safe):
             row = load(numbers, (first + i) * n_numbers + j) - off
@@ -370,7 +377,7 @@ def _count_codes(
 
 _INDICES = read_only(1, np.int64)
 _LAYOUT = record(_Layout, offsets=_INDICES, order=_INDICES, start=_INDICES, width=_INDICES)
-# Numba types of each kernel's arguments after numbers, codes and offsets.
+# For each kernel, the numba types of the arguments that follow `numbers`, `codes` and `offsets`.
 _ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
     _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
     _add_gradient: (read_only(1), read_only(1), read_only(2), writable(2)),

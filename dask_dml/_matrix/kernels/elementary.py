@@ -1,4 +1,4 @@
-"""Elementary functions for kernels, which round identically on every CPU and can be vectorised."""
+"""Vectorisable versions of exp, log and related functions that round identically on every CPU."""
 
 from __future__ import annotations
 

@@ -33,7 +33,8 @@ logger = logging.getLogger(__name__)
 
 # Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = numba.njit(error_model="numpy")
-# Use this decorator for helpers that Python code calls too. Python runs the uncompiled function.
+# Use this decorator for helpers that are called from both compiled code and Python. Calls from
+# Python run the uncompiled function.
 jitable: Any = extending.register_jitable(error_model="numpy")
 
 # We warn about compilation after this many seconds. Loading cached code takes much less time.
@@ -58,9 +59,10 @@ def writable(ndim: int, item: Any = types.float64) -> Any:
 
 
 class _Record(types.NamedTuple):
-    """The numba type of a named tuple whose fields are converted like separate arguments.
+    """A numba type for named tuples that allows the usual implicit conversions for each field.
 
-    Numba's own type needs an exact match, so a read-only field would refuse a writable array.
+    Numba's own named tuple type needs an exact match. For example, it would reject a writable array
+    for a field that is declared read-only.
     """
 
     def can_convert_from(self, context: Any, other: Any) -> Any:
@@ -76,7 +78,8 @@ extending.register_model(_Record)(extending.models.TupleModel)
 def record(kind: Any, **arrays: Any) -> Any:
     """Return the numba type of an argument of the `NamedTuple` class ``kind``.
 
-    ``arrays`` has the numba type of each array field. Scalar fields follow their annotations.
+    ``arrays`` gives the numba type of each array field. The types of scalar fields are taken from
+    the class's annotations.
     """
     scalars = {int: types.int64, float: types.float64, bool: types.boolean}
     hints = get_type_hints(kind).items()
@@ -115,7 +118,7 @@ def lazy_jit(*arguments: Any) -> Callable[[F], F]:
 def as_pointer(typing: Any, address: Any) -> Any:
     """Cast an integer address to a pointer for `numba.carray`.
 
-    This lets one kernel call process any number of arrays, which are passed as a table of
+    This lets one kernel call process any number of arrays: the caller passes an array of their
     addresses.
     """
 
@@ -159,7 +162,7 @@ def _rename(function: Any, signature: Any) -> FunctionType:
 
 @functools.cache
 def _digest_sources(module: str) -> Any:
-    """Hash the source of a module and of all that it imports from its package, recursively.
+    """Hash the source of a module and of the same-package modules that it imports, recursively.
 
     Compiled code contains the functions and constants it uses, so a change to any of them must
     invalidate the cache.
@@ -174,7 +177,10 @@ def _digest_sources(module: str) -> Any:
 
 @functools.cache
 def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
-    """Return a module's source, and the modules of its package that it imports at the top level."""
+    """Return a module's source, and the names of the same-package modules that it imports.
+
+    Only top-level imports count.
+    """
     source, imported = Path(inspect.getfile(sys.modules[name])).read_bytes(), set[str]()
     for module, names in _IMPORT.findall(source.decode()):
         prefix = f"{module}." if module else ""
@@ -188,7 +194,7 @@ def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
 def _announce() -> None:
     """Warn about compilation, at most once per process.
 
-    The message is a warning because Python prints those even if logging is not configured.
+    We log at warning level, because Python prints warnings even if logging is not configured.
     """
     logger.warning(
         "compiling numerical kernels, which takes a few seconds and is needed once for each kind "

@@ -1,6 +1,6 @@
 """Moments, minima and maxima of the columns of a dense block, computed in a single pass.
 
-Values are summed in row order within each sub-block, and the sub-blocks are then summed in order.
+Rows are summed in order within small batches, and the batch totals are then added in order.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ from dask_dml._utils.typing import Array
 
 _SUBBLOCK_VALUES = 1024
 _MAX_SUBBLOCK_ROWS = 32
-# Rows are converted in pieces of this size, so that the copy stays in the CPU cache.
+# If X needs another dtype or memory layout, it is converted this many bytes at a time, so that the
+# copy stays in the CPU cache.
 _PIECE_BYTES = 512 * 1024
 
-# The rows of an array of moments, shape (4, p). Each is contiguous, for SIMD loads.
+# Row indices into an array of column statistics, which has shape (4, p). Storing each statistic as
+# a contiguous row allows SIMD loads.
 SUM, SUM_SQUARES, MINIMUM, MAXIMUM = range(4)
 
 
@@ -56,7 +58,7 @@ def dense_pieces(
 
 
 def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
-    """Compute the four fields of `ColumnSums` as one array of shape (4, p).
+    """Return each column's weighted sum, weighted sum of squares, minimum and maximum, as (4, p).
 
     NaN and infinite values always propagate to the sums, but not always to the minima and maxima.
     """
@@ -91,8 +93,9 @@ def _add_columns(X: Any, weight: Array, batch_rows: int, sums: Array) -> None:
         for j in range(0, n_columns, LANES):
             sum1, sum2 = splat(0.0), splat(0.0)
             lower, upper = load(sums, MINIMUM * padded + j), load(sums, MAXIMUM * padded + j)
-            # Each load reads eight values. Lanes past the last column belong to the next row and
-            # are ignored. The last rows are copied to `tail`, to avoid reading out of bounds.
+            # Each SIMD load reads eight values. Any values past the last column belong to the next
+            # row, and their results are ignored. Near the end of X, such a load would be out of
+            # bounds, so the last rows are first copied to `tail`.
             n_safe = min(stop, (X.size - LANES - j) // n_columns + 1)
             for i in range(start, n_safe):
                 x, w = load(X, i * n_columns + j), splat(weight[i] if is_weighted else 1.0)

@@ -21,7 +21,8 @@ _force_inlined: Any = numba.njit(error_model="numpy", forceinline=True)
 
 # Above this number of columns, BLAS computes a Gram matrix faster than our kernels do.
 GRAM_COLUMNS = 256
-# A triangle is mirrored in square tiles of this size, which fit in the CPU cache.
+# The upper triangle of a matrix is copied to the lower one in square tiles of this size, which fit
+# in the CPU cache.
 _BAND = 32
 
 
@@ -65,8 +66,10 @@ def complete_gram(upper: Array, center: Array) -> Array:
     `center` has shape (p,).
     """
     cross, total = upper[:-1, -1], upper[-1, -1]
-    # Centring subtracts outer(cross, center) and its transpose, and adds total * outer(center,
-    # center). That equals subtracting outer(half, center) and its transpose, which is symmetric.
+    # Centring a Gram matrix G gives
+    #     G - outer(cross, center) - outer(center, cross) + total * outer(center, center).
+    # With `half` as defined below, this simplifies to the exactly symmetric form
+    #     G - outer(half, center) - outer(center, half).
     half = cross - 0.5 * total * center
     cross -= total * center
     _completing_kernel()(upper, half, center)
@@ -102,16 +105,16 @@ def add_tile(
     to: int,
     n_panels: int,
 ) -> None:
-    """Add the product of an (8, m) matrix of scalars and an (m, 8) panel to an 8 x 8 tile of sums.
+    """Multiply an (8, m) matrix A by an (m, 8) matrix B, and add the result to a tile of `sums`.
 
-    The m terms of each entry are summed in the order of the panel's rows. All indices are flat:
+    The m terms of each entry are summed in index order. All indices are into flattened arrays:
 
-    - Entry (r, i) of the (8, m) matrix is ``scalars[at + r * output_step + i * row_step]``.
-    - The panel is contiguous, and starts at ``panels[panel]``.
-    - The tile starts at ``sums[to]``, and its rows are ``8 * n_panels`` values apart.
+    - ``A[r, i]`` is ``scalars[at + r * output_step + i * row_step]``.
+    - B is contiguous, and starts at ``panels[panel]``.
+    - The 8 x 8 tile starts at ``sums[to]``, and its rows are ``8 * n_panels`` values apart.
     """
     step = n_panels * LANES
-    # The tile is computed in two halves, because four accumulators fit in any CPU's registers.
+    # We compute four of the tile's rows at a time, as four accumulators fit in any CPU's registers.
     for _ in range(2):
         s0 = s1 = s2 = s3 = splat(0.0)
         index = at

@@ -101,8 +101,8 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
             "llvm.prefetch", [byte], ir.FunctionType(ir.VoidType(), (byte, number, number, number))
         )
         pointer = builder.bitcast(builder.gep(data, [arguments[1]]), byte)
-        # The constants request a read (0) into the L2 cache (2) of data, not instructions (1).
-        # We avoid the L1 cache because it holds the data that is being processed.
+        # The three constants mean: read access (0), L2 cache (2), data rather than code (1). We
+        # avoid the L1 cache because it holds the data that is currently being processed.
         builder.call(function, [pointer, *(ir.Constant(number, k) for k in (0, 2, 1))])
         return context.get_dummy_value()
 
@@ -182,7 +182,7 @@ def total(typing: Any, values: Any) -> Any:
 
 @extending.intrinsic
 def totals(typing: Any, a: Any, b: Any, c: Any, d: Any, e: Any, f: Any, g: Any, h: Any) -> Any:
-    """Compute the `total` of each of eight vectors, and return the results as one vector."""
+    """Sum the lanes of each of eight vectors, and return the eight sums as one vector."""
 
     def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         values = list(arguments)

@@ -45,7 +45,7 @@ class CsrRows:
         self._run(_add_gradient, shift, residuals, gradient)
 
     def start_gram(self) -> Array:
-        """Return a zero matrix for accumulating the upper triangle, with the intercept last."""
+        """Return a (p + 1, p + 1) array of zeros for `add_gram` to accumulate into."""
         return np.zeros((self.n_columns + 1,) * 2)
 
     def add_gram(self, shift: Array, hessians: Array, sums: Array) -> None:
@@ -162,10 +162,10 @@ def _add_gram(
 
 
 def _count_rows(data: Any, indices: Any, indptr: Any, count: NDArray[np.int64]) -> None:
-    """Count, for each column, the consecutive rows from row 0 on that store a value in it.
+    """For each column, count the rows that come before the first row with no stored value in it.
 
-    The count equals the number of rows only for a column that has a value in every row. The loop
-    stops as soon as every column has had a gap.
+    The count equals the number of rows only if the column has a value in every row. The loop stops
+    early once every column has been missing from some row.
     """
     for i in range(len(indptr) - 1):
         n_left = 0
@@ -199,7 +199,7 @@ def _add_moments(
             count[j] += 1
 
 
-# Numba types of each kernel's arguments after data, indices and indptr.
+# For each kernel, the numba types of the arguments that follow `data`, `indices` and `indptr`.
 _ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
     _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
     _add_gradient: (read_only(1), read_only(2), writable(2)),

@@ -14,7 +14,10 @@ from dask_dml._utils.typing import Array
 
 @inlined
 def get_bin(bins: Any, row: int, column: int, n_narrow: int) -> Any:
-    """Return one sample's bin for one feature. The first ``n_narrow`` features take one byte."""
+    """Return one sample's bin for one feature.
+
+    The first ``n_narrow`` features are stored in one byte each, and the others in two bytes.
+    """
     if column < n_narrow:
         return np.int64(bins[row, column])
     low = 2 * column - n_narrow
@@ -43,8 +46,8 @@ def map_to_bins(
 
     Feature c has the sorted thresholds ``bin_thresholds[starts[c] : starts[c + 1]]``, padded with
     NaN so that their number is one less than a power of two. Missing values go to bin 0. A numeric
-    value goes to bin 1 + the number of thresholds below it. For a categorical feature, the
-    thresholds are the known categories, and any other value is treated as missing.
+    value that exceeds k thresholds goes to bin k + 1. For a categorical feature, the thresholds are
+    the known categories, and any other value is treated as missing.
     """
     n_rows = len(values)
     column, below = np.empty(n_rows), np.empty(n_rows, np.uint64)

@@ -27,13 +27,14 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._matrix.kernels.simd import prefetch
 
 _FLUSH_SAMPLES, _COUNT_BITS = 8191, 13
-# Minimum and maximum number of bits for one sample's hessian, unless all hessians are integers.
-# One extra bit is reserved, because stochastic rounding may round up.
+# A sample's hessian is quantised to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
+# be used if all hessians are integers. One extra bit is reserved, because stochastic rounding may
+# round up.
 _HESSIAN_BITS, _MAX_HESSIAN_BITS = 11, 15
 _SUM_BITS = 31
 _MIN_QUANTIZATION_STEPS = 16
 _DRAW = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
-# We prefetch the data of the sample that comes this many iterations later.
+# The histogram loop prefetches the data of the sample that it will reach this many steps later.
 _PREFETCH_DISTANCE = 48
 # Unsigned indices avoid numba's wraparound check for negative indices.
 _ZERO, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
@@ -47,15 +48,17 @@ IN_BAG, OUT_OF_BAG = range(2)
 
 
 class BlockAddresses(NamedTuple):
-    """The location in memory of the arrays with which one block grows one tree."""
+    """The memory addresses of the arrays that the kernels use to grow one tree on one block."""
 
     n_samples: int
-    bins: int  # row-major binned data, shape (n, width)
-    gradients: int  # packed gradients; see `quantize_gradients`
-    sample_indices: int  # shape (n,)
-    # ``spans[node, group]`` is the start and stop of a node's samples in `sample_indices`.
-    spans: int  # shape (nodes, 2, 2)
-    # `partition_samples` accepts the binned data in either memory order. Strides are in bytes.
+    bins: int  # address of the row-major binned data, shape (n, bytes per sample)
+    gradients: int  # address of the quantised gradients and hessians; see `quantize_gradients`
+    sample_indices: int  # address of the sample indices, grouped by node, shape (n,)
+    # Address of an array of shape (nodes, 2, 2). Its entry `[node, group]` is the (start, stop) of
+    # a node's samples in `sample_indices`, where `group` is IN_BAG or OUT_OF_BAG.
+    spans: int
+    # Address and byte strides of the binned data that `partition_samples` reads. That data may be
+    # either row-major or column-major.
     partition_bins: int
     row_stride: int
     column_stride: int
@@ -65,7 +68,10 @@ BLOCK_ADDRESSES = record_dtype(BlockAddresses)
 
 
 class GradientStats(NamedTuple):
-    """Magnitudes of the gradients and hessians, as numbers for one tree or arrays for several."""
+    """The maxima and totals of the gradients and hessians, used to choose their quantisation.
+
+    Each field is a number for a single tree, or an array with one entry per tree.
+    """
 
     max_gradient: Any
     max_hessian: Any
@@ -124,10 +130,10 @@ class GradientScale(NamedTuple):
 def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
     """Return the scale factor for gradients, given their largest and their total absolute value.
 
-    Gradients get the bits that the hessian and the count leave free. One packed sample must fit in
-    32 bits, and the packed sum of `_FLUSH_SAMPLES` samples in 64 bits. For the sum, it is enough
-    that either ``largest`` or ``total`` is small after scaling. Relying on ``total`` allows a few
-    samples to have very large gradients.
+    A packed integer holds a gradient, a hessian and a count, and the gradient gets the bits that
+    the other two leave free. One packed sample must fit in 32 bits, and the packed sum of
+    `_FLUSH_SAMPLES` samples in 64 bits. That sum fits if either ``largest`` or ``total`` is small
+    enough after scaling. The bound based on ``total`` lets a few samples have very large gradients.
     """
     row_bits, sum_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
     small_rows = largest / (2.0 ** (sum_bits - _COUNT_BITS) - 1.0)
@@ -137,7 +143,7 @@ def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
 
 
 def _compute_power_of_two(*units: float) -> float:
-    """Return the largest power of two whose reciprocal is greater than each of the ``units``."""
+    """Return the largest power of two, ``s``, such that ``s * unit < 1`` for all ``units``."""
     return 2.0 ** -math.frexp(max(units))[1]
 
 
@@ -149,8 +155,8 @@ def quantize_gradients(
 
     On entry, ``memory`` (2 n,) holds interleaved float32 gradients and hessians. The packed
     integers overwrite its first half. Rounding is stochastic, which keeps the sums unbiased. The
-    random numbers depend only on ``seed`` and on each sample's global index, which starts at
-    ``first``.
+    random numbers depend only on ``seed`` and on each sample's index in the whole dataset.
+    ``first`` is that index for the first sample.
     """
     derivatives = memory.view(np.float32)
     for i in range(len(memory) // 2):
@@ -191,9 +197,10 @@ def build_histograms(
     number of bins. The output ``histograms`` has shape (nodes, 3, bins) and is overwritten.
     """
     n_columns = len(offsets) - 1
-    # Each one-byte feature gets 256 slots in `scratch`, so its offset is a compile-time constant.
-    # The unrolled loop reads four bytes of a sample at a time, and may run into the two-byte
-    # features. Those extra bytes are accumulated in spare slots that are never read.
+    # `scratch` accumulates the packed sums, with one entry per bin. Every one-byte feature gets 256
+    # entries, so that its offset is a compile-time constant. The unrolled loop reads a sample four
+    # bytes at a time, so it may also read bytes that belong to the two-byte features. It adds those
+    # to spare entries of `scratch`, which are never read.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
     starts = np.array([256 * c for c in range(n_columns + 1)])
     starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
@@ -233,7 +240,7 @@ def _add_samples(
 ) -> None:
     """Add the packed gradients of ``rows`` to the scratch histogram of every feature.
 
-    ``starts`` holds the first slot of each feature in ``scratch``.
+    ``starts`` holds the index of each feature's first bin in ``scratch``.
     """
     last, (width, n_narrow, n_unrolled) = len(rows) - 1, layout
     for k in range(min(len(rows), _PREFETCH_DISTANCE)):
@@ -271,7 +278,10 @@ def _prefetch_sample(
 
 @inlined
 def _widen(packed: int, hessian_bits: int) -> Any:
-    """Expand a packed sample to 64 bits, leaving headroom to sum gradient, hessian and count."""
+    """Expand a sample's 32-bit gradient and hessian to 64 bits, and append a count of 1.
+
+    Each of the three fields gets spare bits, so that many samples can be added without overflow.
+    """
     value, bits = np.int64(packed), hessian_bits + 1
     hessian = value & ((1 << bits) - 1)
     return ((value >> bits) << (bits + 2 * _COUNT_BITS)) + (hessian << _COUNT_BITS) + 1
@@ -347,7 +357,8 @@ def partition_samples(
             for group in (IN_BAG, OUT_OF_BAG):
                 start, stop = spans[nodes[i], group]
                 rows = sample_indices[start:stop]
-                # With a constant `_ZERO`, the compiler drops a branch for one-byte features.
+                # Passing the constant `_ZERO` for one-byte features lets the compiler remove the
+                # check for a high byte from the inner loop of `_partition`.
                 if is_wide:
                     middle = start + _partition(
                         rows, bins, row_bytes, column_bytes, left_mask, scratch
@@ -369,8 +380,8 @@ def _partition(
 ) -> Any:
     """Move the samples that go left in front of the others, and return how many go left.
 
-    For a wide feature, ``high_offset`` is the distance in bytes from the low byte of a bin to its
-    high byte. For a narrow feature, it is 0.
+    For a feature with two-byte bins, ``high_offset`` is the distance in bytes from the low byte of
+    a bin to its high byte. For a feature with one-byte bins, it is 0.
     """
     left, right = _ZERO, _ZERO
     for k in range(len(rows)):
@@ -380,7 +391,8 @@ def _partition(
         if high_offset:
             b += _BINS * np.uint64(bins[at + high_offset])
         goes_left = np.uint64(left_mask[b])
-        # Writing to both sides and advancing only one avoids a branch that is hard to predict.
+        # We write the sample to both the left and the right list, and advance only the correct one.
+        # This avoids a branch that the CPU would often mispredict.
         rows[left] = row
         scratch[right] = row
         left += goes_left

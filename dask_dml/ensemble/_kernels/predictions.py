@@ -1,10 +1,12 @@
 """Kernels that compute the raw predictions of fitted trees on binned data.
 
-For speed, a tree is translated into a list of *moves*. Each sample has a *slot* that identifies its
-current node, and all samples start in slot 0. A move takes the samples in one slot whose bin lies
-in a given range, and assigns them a new slot, which stands for the left child. The right child
-inherits its parent's slot. Slots and bins are single bytes, so one SIMD instruction moves many
-samples without branching.
+For speed, samples do not walk down a tree one at a time. Instead, each sample has a one-byte label,
+its *slot*, that identifies its current node. All samples start in slot 0, the root.
+
+Each split is translated into one or more *moves*. A move is a rule of the form "if a sample is in
+slot a and its bin for feature f lies in this range, put it in slot b". Slot b stands for the left
+child. Samples that go right keep their slot, which from then on stands for the right child. Slots
+and bins are single bytes, so one SIMD instruction applies a move to many samples without branching.
 """
 
 from __future__ import annotations
@@ -19,18 +21,20 @@ from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
 
-# Maximum number of slots per tree. In larger trees, samples continue by ordinary node traversal.
+# The SIMD code identifies a sample's current node by one byte, its slot, so it can distinguish only
+# this many nodes. In larger trees, samples go the rest of the way by ordinary tree traversal.
 MAX_SLOTS = 256
-# Samples are moved in batches of `_BATCH_SIZE`. Batches of fewer than `_MIN_BATCH_SIZE` samples
-# skip the moves and use ordinary traversal from the root.
+# The SIMD code handles `_BATCH_SIZE` samples at a time. A batch of fewer than `_MIN_BATCH_SIZE`
+# samples uses ordinary tree traversal instead.
 _BATCH_SIZE, _MIN_BATCH_SIZE = 1024, 16
 
 
 class TreeArrays(NamedTuple):
-    """The arrays of `Trees` in the form that kernels take."""
+    """The arrays of a `Trees` object, as a named tuple that Numba kernels accept."""
 
-    # `roots`, `ends` and `outputs` have one entry per tree. Tree t has the nodes `roots[t]:ends[t]`
-    # and adds to output `outputs[t]`. `bitsets` holds all split bitsets. Other arrays are per node.
+    # `roots`, `ends` and `outputs` have one entry per tree. Tree t consists of the nodes
+    # `roots[t]:ends[t]`, and contributes to output `outputs[t]`. `bitsets` concatenates the bitsets
+    # that say which bins go left at each split. The other arrays have one entry per node.
     roots: NDArray[np.int64]
     ends: NDArray[np.int64]
     outputs: NDArray[np.int64]
@@ -53,8 +57,9 @@ TREE_ARRAYS = record(
     bitsets=read_only(1, np.uint64),
     values=read_only(1),
 )
-# A move applies to the bins whose low byte is between `low` and `low + extent`, inclusive. For a
-# feature with two-byte bins, the high byte must also equal `high`.
+# A move is a rule that sends samples to a left child. It changes a sample's node label from
+# `old_slot` to `new_slot` if the low byte of its bin for the feature `column` is between `low` and
+# `low + extent`, inclusive. For a feature with two-byte bins, the high byte must also equal `high`.
 MOVE = np.dtype(
     [(name, np.int32) for name in ("column", "old_slot", "new_slot", "low", "extent", "high")],
     align=True,
@@ -62,11 +67,12 @@ MOVE = np.dtype(
 
 
 class Moves(NamedTuple):
-    """A sequence of trees, translated into moves."""
+    """A sequence of trees, translated into `MOVE` rules that SIMD code can apply to samples."""
 
-    moves: NDArray[Any]  # of dtype `MOVE`
-    starts: NDArray[np.int64]  # tree t has the moves from `starts[t]` to `starts[t + 1]`
-    nodes: NDArray[np.int64]  # a sample that ends in slot s of tree t is at node `nodes[t, s]`
+    moves: NDArray[Any]  # the rules of all trees, with dtype `MOVE`
+    starts: NDArray[np.int64]  # The rules of tree t are `moves[starts[t] : starts[t + 1]]`.
+    # A sample whose label (slot) is s after all the rules of tree t is at node `nodes[t, s]`.
+    nodes: NDArray[np.int64]
 
 
 @lazy_jit(
@@ -80,9 +86,10 @@ class Moves(NamedTuple):
     ),
 )
 def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: Moves) -> None:
-    """Translate each tree's splits into moves, in node order, until `MAX_SLOTS` slots are used.
+    """Translate each tree's splits into `MOVE` rules, which send samples to the left child.
 
-    Each node's split bitset is ``bitsets[bitset_starts[node] : bitset_ends[node]]``.
+    Splits are translated in node order, up to ``MAX_SLOTS - 1`` of them per tree. The bins that go
+    left at a node are given by ``bitsets[bitset_starts[node] : bitset_ends[node]]``.
     """
     columns, children = trees.columns, trees.children
     bitset_starts, bitsets = trees.bitset_starts, trees.bitsets
@@ -146,7 +153,8 @@ def add_predictions(
                 column, old = np.uint64(move.column), np.uint8(move.old_slot)
                 low, extent = np.uint8(move.low), np.uint8(move.extent)
                 new, high = np.uint8(move.new_slot), np.uint8(move.high)
-                # Bins below the range wrap around to large values, so one comparison is enough.
+                # In uint8, `bin - low` wraps around to a large value if the bin is below `low`. A
+                # single comparison with `extent` therefore checks both ends of the range.
                 if column < np.uint64(n_narrow):
                     for i in range(_BATCH_SIZE):
                         is_moved = (slots[i] == old) & (np.uint8(block[column, i] - low) <= extent)

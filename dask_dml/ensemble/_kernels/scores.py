@@ -17,11 +17,13 @@ TRAINING, VALIDATION = range(2)
 
 
 class Derivatives(NamedTuple):
-    """The derivatives in `LossTerms`, transposed to shape (K, m)."""
+    """The derivatives of the loss for m samples and K outputs; each has shape (K, m)."""
 
     gradient: Array
     hessian: Array
-    coupling: Array  # empty if the outputs are not coupled
+    # If outputs are coupled, as in softmax, the true hessian diagonal is `hessian - coupling**2`.
+    # Otherwise, this array is empty.
+    coupling: Array
 
 
 @lazy_jit(writable(1, types.int32), read_only(2, np.int64), read_only(1), writable(1))
@@ -43,7 +45,7 @@ def add_leaf_values(
 
 @lazy_jit(read_only(1, np.uint8), writable(1, types.int32))
 def init_sample_indices(draws: NDArray[np.uint8], sample_indices: NDArray[np.int32]) -> None:
-    """Fill ``sample_indices`` with in-bag samples from the front and the rest from the back."""
+    """Fill ``sample_indices`` so that the samples drawn for this tree come before the others."""
     left, right = 0, len(sample_indices) - 1
     for i in range(len(sample_indices)):
         if draws[i] > 0:
@@ -73,8 +75,8 @@ def store_gradients(
     """Store the weighted gradients and hessians of m samples for every tree being grown.
 
     - ``weight``: the weights of the m samples, or empty if they are unweighted.
-    - ``draws`` (parallel trees, n): how often each sample of the block was drawn.
-    - ``start``: the index in the block of the first of the m samples.
+    - ``draws`` (n_parallel_trees, n): how many times each of the block's n samples was drawn.
+    - ``start``: the position within the block where the m samples begin.
     - ``memory`` (trees, 2 n): receives the results; see `quantize_gradients` for the layout.
     - ``stats``: updated with the maxima and totals of the results.
     """

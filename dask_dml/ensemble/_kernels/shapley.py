@@ -14,24 +14,24 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
 from dask_dml.ensemble._kernels.predictions import TREE_ARRAYS, TreeArrays
 
-# Indices for axis 1 (the case) and axis 2 (the kind of factor) of `factors`; see `_fill_factors`.
+# Indices into the `factors` array, which `_fill_factors` explains. The first three are for axis 1,
+# and say where a sample leaves the path to a node, if at all. The other two are for axis 2.
 _LEFT_EARLIER, _LEAVES, _STAYS = range(3)
 _PRODUCT, _CONTRIBUTION = range(2)
-# One split: `node` is split on the feature `column`, `left` is its left child, and `above`
-# is `FeaturePaths.above` of that child. Node indices are relative to the root.
+# A record for one split: the `node` that is split, its `left` child, and the feature `column`.
+# `above` is the child that the path took at the previous split on the same feature, or the root if
+# there is no such split. Node indices are relative to the root.
 _SPLIT = np.dtype([(name, np.int64) for name in ("node", "left", "column", "above")], align=True)
 
 
 class FeaturePaths(NamedTuple):
-    """Per-node arrays that describe the path from the root to each node.
+    """Per-node arrays that describe the path from the root to each node."""
 
-    Below, the *feature of a node* is the feature that its parent splits on.
-    """
-
-    # The node's nearest ancestor that has the same feature, or the root if there is none.
+    # The nearest ancestor that was created by a split on the same feature as this node, or the root
+    # if there is none.
     above: NDArray[np.int64]
-    # At each split on the node's feature, a fraction of the training samples follows the path. This
-    # is the product of those fractions.
+    # Consider the splits on the path that use the same feature as the node's parent. At each, some
+    # fraction of the training samples follows the path. This is the product of those fractions.
     fractions: Array
     counts: NDArray[np.int64]  # number of distinct features on the path
 
@@ -70,16 +70,18 @@ def _fill_factors(
 ) -> None:
     """Fill ``factors`` (nodes, 3, 2, points) for the tree that has the nodes ``first:end``.
 
-    Axis 1 says how a sample relates to the path from the root to the node:
+    Each node has one entry per quadrature point. Axis 1 says whether a sample follows the path from
+    the root to the node, considering only splits on the feature that the node's parent uses:
 
-    - `_LEFT_EARLIER`: it left the path at an earlier split on the same feature;
-    - `_LEAVES`: it leaves the path at the split of the node's parent;
-    - `_STAYS`: it follows the path at all splits on that feature.
+    - `_LEFT_EARLIER`: the sample already departed from the path at an earlier such split;
+    - `_LEAVES`: it departs from the path at the node's parent;
+    - `_STAYS`: it follows the path at all such splits.
 
-    Axis 2 selects one of two factors:
+    Axis 2 selects one of two multipliers:
 
-    - `_PRODUCT` updates the running product over the features on the path;
-    - `_CONTRIBUTION` turns the sum over the leaves below the node into the feature's contribution.
+    - `_PRODUCT` is applied on the way down, to the running product over the features on the path;
+    - `_CONTRIBUTION` is applied on the way up, to the sum over the leaves below the node. The
+      result is added to the feature's SHAP value.
     """
     children, values = trees.children, trees.values
     above, fractions, (abscissas, weights) = paths.above, paths.fractions, points
@@ -111,13 +113,15 @@ def add_shap_values(
     points: Array,
     shap_values: Array,
 ) -> None:
-    """Add the terms of eight quadrature points to ``shap_values``, shape (n, p, K).
+    """Add the part of the SHAP values that comes from eight quadrature points to ``shap_values``.
 
-    A leaf's contribution to the SHAP value of a feature is the integral from 0 to 1 of a product
-    with one factor per feature on the leaf's path. The integrand is a polynomial, so quadrature
-    with enough points is exact. ``points`` has shape (2, 8) and holds the abscissas and weights of
-    the eight points. All factors are positive, so a feature can be removed from the product by
-    division.
+    A leaf's contribution to a feature's SHAP value is an integral from 0 to 1. The integrand is a
+    product with one factor per feature on the leaf's path. It is a polynomial, so quadrature with
+    enough points is exact. All factors are positive, so a feature can be removed from the product
+    by division.
+
+    ``points`` has shape (2, 8) and holds the abscissas and weights of the eight points.
+    ``shap_values`` has shape (n, p, K).
     """
     columns, children, above = trees.columns, trees.children, paths.above
     bitset_starts, bitsets, max_nodes = trees.bitset_starts, trees.bitsets, 0

@@ -1,4 +1,4 @@
-"""The value of a leaf, and kernels that find the best split of each node from its histogram."""
+"""Kernels that compute leaf values and find the best split of each node from its histogram."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import COUNTS, GRADIENTS, HESSIANS
 
+# Limits on categorical splits:
 # - A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right.
-# - `_SHRINKAGE` is added to sums of hessians when categories are sorted and gains are computed,
-#   because choosing the best of many candidate subsets tends to overfit.
+# - `_SHRINKAGE` is extra L2 regularisation, used both to sort the categories and to compute gains.
+#   Without it, choosing the best of many subsets of categories tends to overfit.
 # - At most `_MAX_LEFT_CATEGORIES` categories go left.
 _MIN_CATEGORY_SAMPLES, _SHRINKAGE, _MAX_LEFT_CATEGORIES = 10, 10.0, 32
-# Each candidate subset of categories must add at least this many samples to the previous candidate,
-# and must leave at least this many for the right child.
+# A categorical split is searched by moving categories to the left child one at a time. A candidate
+# is evaluated only if at least this many samples have moved since the last candidate, and at least
+# this many remain in the right child.
 _MIN_SUBSET_SAMPLES = 100
 # For a categorical feature with at most this many bins, including the bin for missing values, the
 # gain is computed without `_SHRINKAGE`, and `_MIN_SUBSET_SAMPLES` does not apply.
@@ -44,7 +46,9 @@ class NodeSums(NamedTuple):
 class SplitSettings(NamedTuple):
     """The settings that all splits of a tree share."""
 
-    gradient_unit: float  # value of one quantisation step
+    # Histograms store gradients and hessians as integers. Multiplying by these two units converts
+    # them back to floats.
+    gradient_unit: float
     hessian_unit: float
     l2_regularization: float
     min_samples_leaf: float
@@ -52,7 +56,10 @@ class SplitSettings(NamedTuple):
 
 
 class Features(NamedTuple):
-    """The features that a tree can split on; see `TreeParameters`."""
+    """Each feature's first histogram bin, whether it is categorical, and its monotonic constraint.
+
+    The fields are the same as in `TreeParameters`.
+    """
 
     offsets: NDArray[np.int64]
     is_category: NDArray[np.uint8]
@@ -60,11 +67,12 @@ class Features(NamedTuple):
 
 
 class SplitInfo(NamedTuple):
-    """The best split of a node. A gain of 0 means that it has none."""
+    """The best split of a node. A gain of 0 means that the node cannot be split."""
 
     gain: float
     column: int
-    left_gradients: float  # The `left_*` fields are the `NodeSums` of the left child.
+    # The sums of gradients and hessians, and the number of samples, in the left child.
+    left_gradients: float
     left_hessians: float
     left_samples: float
 
@@ -76,7 +84,10 @@ SPLIT_INFO = record_dtype(SplitInfo)
 def compute_leaf_value(
     sum_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
 ) -> float:
-    """Return the value of a leaf before the learning rate: a Newton step, clipped to the bounds."""
+    """Return a leaf's value: a Newton step, clipped to [``lower``, ``upper``].
+
+    The learning rate is not applied yet.
+    """
     # Conditional expressions instead of branches let the compiler vectorise the caller's loop.
     value = -sum_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
     value = value if value > lower else lower
@@ -110,27 +121,29 @@ def find_best_splits(
     splits: NDArray[Any],
     left_masks: NDArray[np.uint8],
 ) -> None:
-    """Find the best split of each node in a sequence of sibling pairs.
+    """Find the best split of each node in a batch. The nodes come in m pairs of siblings.
 
-    These arguments describe the m pairs:
+    These arguments describe the pairs:
 
     - ``new_histograms`` (m, 3, bins): the histogram of the smaller node of each pair.
-    - ``histograms``: the tree's histogram pool, which is updated in place.
-    - ``slots`` (m, 2): each pair's indices in the pool. The first slot receives the new histogram.
-      The second holds the parent's histogram, from which the new one is subtracted to give the
-      sibling's. The root has no sibling, so its second slot is -1.
+    - ``histograms``: the array that stores all the tree's histograms. It is updated in place.
+    - ``slots`` (m, 2): two indices into ``histograms`` for each pair. The smaller node's histogram
+      is copied to the first index. The second index holds the parent's histogram; subtracting the
+      smaller node's turns it into the sibling's. The root has no sibling, so its second index is
+      -1.
 
-    These have one row per node:
+    These arguments have one row per node:
 
-    - ``is_allowed``: the features that the node may split on.
-    - ``bounds``: the lower and upper bound of its children's values.
-    - ``splits`` (output): its `SplitInfo`.
-    - ``left_masks`` (output): the bins that go left; see `partition_samples`.
+    - ``is_allowed``: a mask of the features that the node may split on.
+    - ``bounds``: the lower and upper bound on the leaf values of the node's children.
+    - ``splits`` (output): the node's best split, as a `SplitInfo` record.
+    - ``left_masks`` (output): a mask of the bins that go left; see `partition_samples`.
     """
     offsets, is_category = features.offsets, features.is_category
     monotonic_cst, max_bins = features.monotonic_cst, left_masks.shape[1]
-    # These arrays hold the cumulative sums over a feature's bins. Array views are created outside
-    # the loop over features, because each view costs as much as fifty additions.
+    # These arrays hold the cumulative sums of gradients, hessians and sample counts over a
+    # feature's bins. They are three separate arrays because taking row views of a single array
+    # inside the loop would be slow: each view costs as much as fifty additions.
     g_below, h_below, n_below = (
         np.empty(max_bins, np.int32),
         np.empty(max_bins, np.int32),
@@ -210,15 +223,16 @@ def find_best_splits(
                     split.left_gradients = g_below[best] * settings.gradient_unit
                     split.left_hessians = h_below[best] * settings.hessian_unit
                     split.left_samples = n_below[best]
-                    # The threshold goes in the middle of a run of empty bins, because new samples
-                    # may fall into those bins at prediction time.
+                    # If empty bins follow the best bin, put the threshold in the middle of them,
+                    # because new samples may fall into those bins at prediction time.
                     last = best
                     while last + 1 < size and n_below[last + 1] == n_below[best]:
                         last += 1
                     best = (best + last) // 2 if last + 1 < size else last
                     left_mask[:] = 0
                     left_mask[1 : best + 1] = 1
-                    # If the node saw no missing values, they go to the child with more samples.
+                    # Bin 0 is for missing values. If the node has none in training, those seen at
+                    # prediction time go to the child with more samples.
                     goes_left = (
                         missing_left if n_missing > 0 else 2.0 * split.left_samples > node.n_samples
                     )
@@ -282,9 +296,9 @@ def _split_categories(
 ) -> None:
     """Find the best subset of categories to send left.
 
-    Categories are sorted by their ratio of gradients to hessians, and the candidate subsets are
-    taken from both ends of that order. ``split`` and ``left_mask`` are updated only if a subset
-    has a higher gain than ``split``.
+    Categories are sorted by their sum of gradients divided by their sum of hessians. Each candidate
+    subset is the first k or the last k categories in that order. ``split`` and ``left_mask`` are
+    overwritten only if a candidate has a higher gain than ``split.gain``.
     """
     G, H, n = node.sum_gradients, node.sum_hessians, node.n_samples
     g_unit, h_unit, l2 = settings.gradient_unit, settings.hessian_unit, settings.l2_regularization
@@ -326,7 +340,11 @@ def _split_categories(
 
 @inlined
 def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int64]) -> None:
-    """Insert category ``b`` into the sorted list of the ``n`` lowest-scoring categories so far."""
+    """Insert category ``b`` with sort key ``score`` into an ascending list of ``n`` categories.
+
+    ``chosen`` holds the categories and ``scores`` their keys. If the list is full, the category
+    with the highest key is dropped.
+    """
     last = len(scores) - 1
     if n > last and score >= scores[last]:
         return

@@ -1,18 +1,19 @@
 """Asynchronous stochastic gradient descent with a parameter server.
 
-Each block takes a number of steps from the parameters that the server sends, and reports the
-resulting update (its "change"). The server applies the update, weighted by the block's fraction of
-the rows. Blocks on fast workers report more often, so their updates are down-weighted; otherwise
-the model would be biased towards their rows.
+For each block of rows, a worker takes several SGD steps from the server's parameters. It then sends
+the server a *report* with the block's loss and the resulting update (called "change" in the code).
+The server applies the update, weighted by the block's fraction of the rows. Blocks on fast workers
+report more often, so their updates are down-weighted; otherwise the model would be biased towards
+their rows.
 
-An update may be sent as a UDP datagram. The server acknowledges it along with the next parameters.
-If it was lost, the block adds it to its next update, so every update is applied exactly once.
+An update may be sent as a UDP datagram. The server's next reply says whether it arrived. If it was
+lost, the worker adds it to the block's next update, so every update is applied exactly once.
 Updates that are quantised to one byte per value work the same way: the quantisation error is added
 to the next update (error feedback).
 
-Large models are split into key ranges, each with its own host. The server of the first range
-decides the weight of each update. The servers of the other ranges only apply updates with that
-weight.
+The parameters of a large model are sharded into *key ranges*, which are slices of consecutive
+columns. Each range has its own server. The server of the first range decides the weight of each
+update, and the other servers apply their part of the update with that weight.
 
 See Dean et al. 2012, "Large scale distributed deep networks"; Li et al. 2014 (key ranges); Ho et
 al. 2013 (bounded staleness); Seide et al. 2014, "1-bit stochastic gradient descent".
@@ -51,15 +52,16 @@ from dask_dml.linear_model._objective.local_steps import StepRequest
 from dask_dml.linear_model._solvers.executor_wrappers import NotFiniteError
 from dask_dml.linear_model._solvers.local_sgd import OVERFLOW, DescentProgress, LocalDescent
 
-# Maximum number of values in a datagram, which is limited to 1,400 bytes. Larger updates are sent
-# inside the report.
+# Maximum number of values in an update sent by UDP, as a datagram is limited to 1,400 bytes. A
+# larger update is sent by RPC, together with the block's loss.
 _MAX_DATAGRAM_VALUES = 128
-_RATE_WINDOW = 8.0  # a block's report rate is estimated from about this many recent reports
-# Maximum number of coefficients in a key range. That is 512 KB, whose transfer time exceeds the
-# latency of an RPC.
+# How often a block sends updates is estimated from about this many of its most recent ones.
+_RATE_WINDOW = 8.0
+# Maximum number of coefficients that one parameter server holds. That is 512 KB, enough for the
+# transfer time to exceed the latency of an RPC.
 _MAX_RANGE_SIZE = 65_536
-# Early steps are large, so stale updates would do harm. An update is discarded if the global step
-# count is now more than this many times the count at the update's last step.
+# Steps are large early in the fit, so an early update that arrives late would do harm. An update is
+# discarded if the global step count has grown by more than this factor since its last step.
 _STALE_FACTOR = 4.0
 
 
@@ -69,30 +71,32 @@ class AsynchronousDescent:
 
     descent: LocalDescent
     fractions: Array  # fraction of the rows in each block, shape (n_blocks,)
-    # Number of reports by which a block may be ahead of the slowest block; None means no limit.
+    # How many more updates a block may have sent than the slowest block; None means no limit.
     staleness: int | None = None
     has_datagrams: bool = False
     is_quantised: bool = False  # whether updates are quantised from eight bytes per value to one
-    max_range_size: int = _MAX_RANGE_SIZE  # maximum number of coefficients in a key range
+    # Maximum number of coefficients on one parameter server. Larger models use several servers.
+    max_range_size: int = _MAX_RANGE_SIZE
 
     @cached_property
     def key_ranges(self) -> list[slice]:
-        """The slice of parameter columns that belongs to each key range."""
+        """For each parameter server, the slice of coefficient columns that it holds."""
         _, n_outputs, n_columns = self.descent.request.state.shape
         width = max(self.max_range_size // n_outputs, 1)
         return [slice(first, first + width) for first in range(0, n_columns, width)]
 
     @cached_property
     def _schedules(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """The results of `LocalDescent.divide_epoch` for the first epoch and for all later ones.
+        """The subsets into which a block's rows are divided, for the first and for later epochs.
 
-        A block sends one report for each (first row, stride) pair in the list.
+        Each subset is a (first row, stride) pair from `LocalDescent.divide_epoch`. A block sends
+        the server one update per subset.
         """
         descent, clock = self.descent, self.descent.request.stop
         return descent.divide_epoch(clock), descent.divide_epoch(clock + descent.n_steps)
 
     def rows_of_report(self, number: int) -> tuple[int, int, int]:
-        """Return the epoch, first row and stride for a block's report with the given index."""
+        """Return (epoch, first row, stride), which select the rows for a block's n-th update."""
         first, later = self._schedules
         if number < len(first):
             return 0, *first[number]
@@ -100,7 +104,7 @@ class AsynchronousDescent:
         return 1 + epoch, *later[number]
 
     def count_steps(self, number: int) -> float:
-        """Return the number of steps, summed over all blocks, in the report with this index."""
+        """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
         return self.descent.n_steps / self.rows_of_report(number)[2]
 
     def is_stale(self, report: Mapping[str, Any], clock: float) -> bool:
@@ -130,7 +134,7 @@ class AsynchronousDescent:
         """Run SGD on this worker's blocks until the server ends the fit."""
         yield from registration.join()
         if len(self.key_ranges) > 1:
-            # Wait for the other workers, or the first one to join would host all key ranges.
+            # Wait for the other workers, or the first one to join would host all parameter servers.
             yield from registration.wait_for_peers(len(self.fractions))
         link, *others = (ServerClient(registration, n) for n in range(len(self.key_ranges)))
         # `last` maps each block to its latest update, as the pair (exact values, values as sent).
@@ -173,7 +177,7 @@ class AsynchronousDescent:
                 "change": payload[:, :, self.key_ranges[0]],
                 "scales": scales,
             }
-            # Send the update as a UDP datagram, except in two cases where it travels in the report:
+            # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
             # - in the first epoch, when updates are large and harmful if delayed;
             # - after a lost datagram, because a firewall may be blocking UDP.
             if self.has_datagrams and request.epoch > 0 and values["has_arrived"]:
@@ -182,8 +186,8 @@ class AsynchronousDescent:
             sender = {"worker": registration.worker}
             answer = yield from link.call("update", report | sender, arrays)
             if answer.kind != "finished":
-                # The other key ranges receive the update when their parameters are next fetched,
-                # unless the first range discarded it as stale.
+                # So far, only the first server has received the update. The other servers get it
+                # at the top of the loop, unless the first one discarded it as stale.
                 kind = "next" if self.is_stale(report, answer.values["clock"]) else "update"
         return answer
 
@@ -196,7 +200,7 @@ def _quantise(change: Array) -> tuple[NDArray[np.int8], Array]:
 
 
 class KeyRangeState(ServerState):
-    """The parameters of one key range, to which workers add the updates of their blocks."""
+    """State of one parameter server: a slice of the coefficients, to which it adds updates."""
 
     def __init__(
         self, fit: AsynchronousDescent, columns: slice, staleness: int | None = None
@@ -221,7 +225,7 @@ class KeyRangeState(ServerState):
 
 
 class LeadingRangeState(KeyRangeState):
-    """State of the first key range, which also weights the updates and decides when to stop."""
+    """State of the first parameter server, which also weights updates and decides when to stop."""
 
     def __init__(self, fit: AsynchronousDescent, columns: slice) -> None:
         super().__init__(fit, columns, fit.staleness)
@@ -230,10 +234,11 @@ class LeadingRangeState(KeyRangeState):
         self._clock = fit.descent.request.stop
         self._epoch_end = self._clock + fit.descent.n_steps
         self._progress = replace(fit.descent.progress)
-        # Exponentially decayed count of each block's reports.
+        # Exponentially decayed count of the updates from each block, which measures its speed.
         self._recent = np.full(n_blocks, _RATE_WINDOW)
         self._losses = np.zeros((n_blocks, n_outputs))
-        self._penalties = np.zeros(n_outputs)  # penalties before the steps of the latest report
+        # Each output's penalty, evaluated at the parameters that the latest update started from.
+        self._penalties = np.zeros(n_outputs)
         self._has_arrived = np.ones(n_blocks, bool)  # whether each block's last update arrived
         # Per worker, `_n_changes` counts all updates, and `_n_late` those discarded as stale.
         self._n_changes: dict[str, int] = {}
@@ -288,11 +293,12 @@ class LeadingRangeState(KeyRangeState):
     def _next_task(self, member: int) -> Message:
         block, _ = self._choose(member)
         if self._progress.reason:
-            # Training is over. The worker must fetch the other key ranges to assemble the result.
+            # Training is over, but this server holds only some of the parameters. Ask the worker to
+            # fetch the rest from the other servers and assemble the result.
             values = {"block": block, "clock": self._clock}
             return Message("complete", values, {"state": self.state})
-        # Blocks that report less often get a larger weight. Cap it at 1, so that the update of a
-        # very slow block is never amplified.
+        # Blocks that send updates less often get a larger weight. The weight is capped at 1, so
+        # that the update of a very slow block is never amplified.
         weight = min(self._fit.fractions[block] * self._recent.mean() / self._recent[block], 1.0)
         values = {
             "block": block,
@@ -315,8 +321,8 @@ def run_async_sgd(
 ) -> tuple[StepRequest, DescentProgress]:
     """Run asynchronous SGD on a parameter server, from the same initial state as `descent`.
 
-    Returns a request that holds the final parameters, as `LocalDescent.finish` does, and the
-    `DescentProgress` with each epoch's objective and the stopping reason.
+    Returns a `StepRequest` whose ``state`` holds the final parameters, and a `DescentProgress` with
+    each epoch's objective and the stopping reason.
     """
     emit, progress = combine_callbacks(listeners), replace(descent.progress)
     emit(FitStarted(run, summary))

@@ -1,10 +1,11 @@
 """Asynchronous incremental quasi-Newton method, which converges to the exact optimum.
 
-Each block has a quadratic model of its loss, given by its latest gradient, the point where that was
-computed, and a Hessian estimate. The next point minimises the sum of all models plus the penalty.
-When a block reports a new gradient, its model changes and the minimiser moves. The optimum is a
-fixed point of this process, so the result matches a synchronous fit however stale some gradients
-were. A *sweep* ends once every block has reported at least once more.
+The loss of each block of rows is approximated by a quadratic model. The model is built from the
+block's latest gradient, the point where that gradient was computed, and a Hessian estimate. The
+next point minimises the sum of all models plus the penalty. Whenever a worker *reports* a new
+gradient for a block, that block's model changes and the minimiser moves. The optimum is a fixed
+point of this process, so the result matches a synchronous fit even if some gradients were stale.
+A *sweep* is a period in which every block reports at least one gradient.
 
 A journal records the order in which the gradients arrived. Replaying it reproduces the result bit
 for bit.
@@ -39,20 +40,23 @@ from dask_dml.linear_model._objective.block_sums import block_statistics
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Ask
 
-# One row per report: the block, and the gradient's staleness, which is the number of reports that
-# arrived after its point was chosen. Shape (n_reports, 2).
+# The order in which gradients reached the server, with one row per gradient, shape (n_reports, 2).
+# A row holds the block's index and the gradient's staleness: the number of other gradients that
+# arrived while this one was being computed.
 Journal = NDArray[np.uint32]
 
-# The fit stops when the predicted relative decrease falls to this fraction of `tol`. The margin is
-# needed because the certified gap is a few times the remaining decrease.
+# The fit stops when the predicted relative decrease of the objective falls to this fraction of
+# `tol`. The margin is needed because the optimality gap is checked afterwards with an upper bound,
+# which is a few times the true gap.
 _TOL_FACTOR = 0.01
-# The fit stops once every block has sent this many reports, and synchronous rounds take over.
+# Once every block has sent this many gradients, a synchronous solver takes over.
 _MAX_REPORTS = 200
 # A block's loss counts as diverged if it is this many times the initial objective.
 _DIVERGENCE_FACTOR = 100.0
-# The steps have overshot if the predicted decrease exceeds both `_OVERSHOOT_GROWTH` times its
-# smallest earlier value and `_OVERSHOOT_FRACTION` of the loss. The second test is needed because
-# the prediction is only an estimate, which can grow near the optimum even if all is well.
+# The steps count as having overshot if the predicted decrease of the objective exceeds both:
+# - `_OVERSHOOT_GROWTH` times the smallest decrease predicted so far;
+# - `_OVERSHOOT_FRACTION` of the loss. This second test is needed because the prediction is only an
+#   estimate, and can grow near the optimum even if all is well.
 _OVERSHOOT_GROWTH = 100.0
 _OVERSHOOT_FRACTION = 0.01
 _MIN_STEP_SIZE = 1e-4  # backtracking gives up below this step size
@@ -71,11 +75,12 @@ class AsynchronousFit:
     gradients: Array  # gradient of each block's loss at `point`, shape (n_blocks, d)
     # Hessian of the objective at `point`, from a subsample of each block, shape (d, d).
     hessian: Array
-    sample_fraction: float  # fraction of the rows in these subsamples
-    tol: float  # target for the relative gap
-    # Number of reports by which a block may be ahead of the slowest block; None means no limit.
+    sample_fraction: float  # fraction of the rows that `hessian` was estimated from
+    tol: float  # tolerance on the relative optimality gap
+    # How many more gradients a block may have sent than the slowest block; None means no limit.
     staleness: int | None = None
-    journal: Journal | None = None  # order of arrivals to replay, if any
+    # To reproduce an earlier fit, the order in which its gradients arrived; otherwise None.
+    journal: Journal | None = None
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         journal = self.journal
@@ -87,8 +92,8 @@ class AsynchronousFit:
         yield from registration.join()
         link = ServerClient(registration)
         models: dict[int, BlockModel] = {}
-        # The initial objective may happen to be 0, so `max_loss`, above which a block's loss counts
-        # as diverged, also grows with the total sample weight.
+        # A block's loss counts as diverged above `max_loss`. The initial objective may happen to be
+        # 0, so the limit also has a term proportional to the total sample weight.
         max_loss = _DIVERGENCE_FACTOR * (
             abs(self.value) + self.problem.multiplier * self.problem.summary.weight
         )
@@ -97,15 +102,16 @@ class AsynchronousFit:
         while answer.kind != "finished":
             values, point = answer.values, np.array(answer.arrays["point"])
             block = values["block"]
-            # A new registration number means that this worker has rejoined the fit, so its cached
-            # block models are out of date.
+            # If this worker has left and rejoined the fit, it has a new registration number. Its
+            # cached quadratic models are then out of date.
             if joined_as != registration.number:
                 models, joined_as = {}, registration.number
             if block not in models or models[block].number != values["number"]:
                 models[block] = yield from self._new_model(block)
             if models[block].number != values["number"]:
-                # Another worker had this block before, or the server fell back to an older state,
-                # so fetch the block's model from the server.
+                # Our quadratic model of this block is out of sync with the server. Either another
+                # worker had the block before, or the server fell back to an older state. Fetch the
+                # model from the server.
                 known = yield from link.call("describe", {"block": block}, {})
                 if known.kind != "model":
                     answer = known
@@ -122,7 +128,10 @@ class AsynchronousFit:
         return answer
 
     def _new_model(self, block: int) -> Program[BlockModel]:
-        """Build a block's initial quadratic model, on the same subsample as `hessian`."""
+        """Build the initial quadratic model of a block's loss.
+
+        Its Hessian is estimated on the same subsample of rows as ``self.hessian``.
+        """
         ask = Ask(self.point, 2, self.sample_fraction)
         evaluation = yield OnBlock(block, BlockEvaluation(self.problem, ask))
         n_blocks, d = self.gradients.shape
@@ -139,32 +148,38 @@ class AsynchronousState(ServerState):
         self._fit = fit
         hessian = fit.hessian + choose_ridge(fit.hessian) * np.eye(d)
         self._model = ObjectiveModel(hessian, fit.problem.convexity * fit.point, -fit.gradients)
-        # Each row holds a report's block and its staleness; see `Journal`.
+        # One row per gradient received, with its block and its staleness; see `Journal`.
         self._journal = np.empty((0, 2), np.uint32)
-        # Recent points that pending reports may still refer to. Each report adds a new point.
+        # The most recent points, newest last. Each gradient received produces a new point. Older
+        # points are kept while workers may still be computing gradients at them.
         self._points = (fit.point + self._model.minimum())[np.newaxis]
-        self._arrived = np.zeros(n_blocks, int)  # `_version` just after each block's last report
+        # For each block, the total number of gradients received when its own latest one arrived.
+        self._arrived = np.zeros(n_blocks, int)
         # Per block: the latest loss and gradient, the point where that gradient was computed
         # (`_places`), and the two vectors of each BFGS update of its Hessian (`_corrections`).
         self._losses = np.zeros(n_blocks)
         self._gradients = fit.gradients.copy()
         self._places = np.tile(fit.point, (n_blocks, 1))
         self._corrections = np.empty((n_blocks, 0, 2, d))
-        # The point that steps start from, and each block's report count at the start of this sweep.
+        # `_start` is the point that steps are taken from, and that backtracking returns to.
+        # `_start_numbers` is how many gradients each block had sent when the current sweep began.
         self._start = fit.point
         self._start_numbers = self._numbers.copy()
         self._step = 1.0  # step size, where 1 is a full Newton step
-        # Smallest predicted decrease of any sweep since the start or the last backtracking.
+        # The smallest decrease of the objective predicted at the end of any sweep over the blocks.
+        # It is reset after backtracking.
         self._least = self._expected_decrease(self._points[-1])
-        self._is_back = False  # whether the fit has backtracked, so blocks re-evaluate at `_start`
-        self._n_back = 0  # number of times that it has backtracked
+        # Whether the fit is backtracking. If so, all blocks must be evaluated at `_start` again.
+        self._is_back = False
+        self._n_back = 0  # number of times that the fit has backtracked
         self._has_converged = False
-        # Approximate objective after each sweep; the blocks' losses are taken at different points.
+        # The objective after each sweep over the blocks. It is approximate, because the blocks'
+        # losses were evaluated at different points.
         self._objectives = np.empty(0)
 
     @property
     def _version(self) -> int:
-        """Version of the current point, which is the number of reports applied so far."""
+        """Version number of the current point, which is the number of gradients applied so far."""
         return len(self._journal)
 
     def _parts(self) -> tuple[object, ...]:
@@ -176,8 +191,8 @@ class AsynchronousState(ServerState):
         if not (is_next and 0 <= age < len(self._points)):
             return False
         if values["checksum"] != crc32(self._points[-1 - age].data):
-            # The report is for a different point with the same version. A previous server host
-            # chose that point, from reports that were lost along with the host.
+            # The gradient was computed at a different point that had the same version number. That
+            # happens when the server has moved to a new host and lost its most recent points.
             return False
         self._apply(message)
         return True
@@ -208,7 +223,10 @@ class AsynchronousState(ServerState):
             )
 
     def _next_point(self) -> Array:
-        """Choose the next point, first reviewing the progress if a sweep has just ended."""
+        """Choose the point at which the next gradient is to be computed.
+
+        If every block has now sent a new gradient, first adapt the step size and test convergence.
+        """
         minimum = self._fit.point + self._model.minimum()
         if np.all(self._numbers > self._start_numbers):
             self._end_sweep(minimum)
@@ -250,15 +268,15 @@ class AsynchronousState(ServerState):
         return 0.5 * float(moved @ self._model.hessian @ moved)
 
     def _first_needed(self) -> int:
-        """Return the oldest version whose point may still be needed."""
+        """Return the version number of the oldest point that a worker may still be using."""
         return int(self._arrived.min())
 
     def _is_over(self) -> bool:
-        """Whether the fit has converged or reached the limit on reports."""
+        """Whether the fit has converged, or every block has sent `_MAX_REPORTS` gradients."""
         return self._has_converged or int(self._numbers.min()) >= _MAX_REPORTS
 
     def _next_version(self, block: int) -> int:
-        """Return the version of the point at which a block should evaluate next."""
+        """Return the version number of the point at which to compute a block's next gradient."""
         return self._version
 
     def _next_task(self, member: int) -> Message:
@@ -270,7 +288,8 @@ class AsynchronousState(ServerState):
     def answer(self, message: Message) -> Message:
         if message.kind != "describe":
             return super().answer(message)
-        # The sender is taking over the block from another worker, and needs its model.
+        # The sender is taking over the block from another worker, and needs the block's quadratic
+        # model.
         block = message.values["block"]
         number = int(self._numbers[block])
         arrays = {
@@ -282,14 +301,17 @@ class AsynchronousState(ServerState):
 
 
 class ReplayedState(AsynchronousState):
-    """Server state that replays a journal: reports are buffered until it is their turn."""
+    """Server state that reproduces an earlier fit by applying gradients in the recorded order.
+
+    ``journal`` gives that order. A gradient that arrives early is buffered until its turn.
+    """
 
     def __init__(self, fit: AsynchronousFit, journal: Journal) -> None:
         super().__init__(fit)
         self._blocks = journal[:, 0].astype(int)
         self._versions = np.arange(len(journal)) - journal[:, 1]
-        # Reports that arrived before their turn, indexed by position in the journal. If the server
-        # moves to a new host and some are lost, the workers recompute them.
+        # Gradients that arrived before their turn, indexed by their position in the recorded order.
+        # If some are lost when the server moves to a new host, the workers recompute them.
         self._early: list[Message | None] = [None] * len(journal)
 
     def _apply(self, message: Message) -> None:
@@ -313,7 +335,10 @@ class ReplayedState(AsynchronousState):
         return int(self._versions[self._next_turn([block])])
 
     def _next_turn(self, blocks: ArrayLike) -> int:
-        """Return the first journal position of these blocks that still lacks a report, or -1."""
+        """Return the earliest journal entry for which one of these blocks still owes a gradient.
+
+        The result is an index into the journal, or -1 if there is no such entry.
+        """
         turns = self._version + np.flatnonzero(np.isin(self._blocks[self._version :], blocks))
         return next((turn for turn in turns.tolist() if self._early[turn] is None), -1)
 
@@ -346,18 +371,18 @@ class BlockModel:
     """
 
     def __init__(self, hessian: Array, start: Array, gradient: Array) -> None:
-        self.number = 0  # number of reports so far
+        self.number = 0  # number of gradients that this block has sent to the server
         self._hessian, self._start = hessian, start
         self._point, self._gradient = start, gradient
 
     def restore(self, number: int, point: Array, gradient: Array, corrections: Array) -> None:
-        """Rebuild the model of a lost worker from the server's record of it."""
+        """Rebuild this model from the server's records, such as after its worker was lost."""
         self.number, self._point, self._gradient = number, point, gradient
         for added, removed in corrections:
             self._correct(added, removed)
 
     def update(self, point: Array, gradient: Array) -> dict[str, Array]:
-        """Update the model with the gradient at a new point, and return the arrays to report.
+        """Update the model with the gradient at a new point; return the arrays for the server.
 
         `gradient` is empty if the loss has diverged at that point.
         """
@@ -384,9 +409,9 @@ class BlockModel:
 class ObjectiveModel:
     """Sum of the penalty and the quadratic models of all blocks, kept by the server.
 
-    Its coordinates are offsets from the starting point of the fit. Each block applies a rank-two
-    BFGS update to its own Hessian and sends the two vectors with its gradient. The server applies
-    the same update to the total Hessian, so no matrix is ever sent.
+    The model's variable x is the offset from the starting point of the fit. Each block applies a
+    rank-two BFGS update to its own Hessian, and sends the two update vectors with its gradient. The
+    server applies the same update to the total Hessian, so no matrix is ever sent.
 
     - ``hessian``, shape (d, d): sum of the Hessians; updated in place.
     - ``penalty``, shape (d,): gradient of the penalty at the starting point.
@@ -402,7 +427,7 @@ class ObjectiveModel:
         self._invert()
 
     def add(self, block: int, arrays: Mapping[str, NDArray[Any]]) -> None:
-        """Replace a block's model with the one that its report describes."""
+        """Replace a block's quadratic model, given the arrays from `BlockModel.update`."""
         self._total = self._total + (arrays["linear"] - self.linear[block])
         self.linear[block] = arrays["linear"]
         if "added" in arrays:
@@ -421,8 +446,8 @@ class ObjectiveModel:
     def _invert(self) -> None:
         """Recompute the inverse Hessian and the total linear term, to clear rounding errors."""
         factor, one = scipy.linalg.cho_factor(self.hessian, lower=True), np.eye(len(self.hessian))
-        # A replica of the server receives this matrix in C order. Use C order here too, so that
-        # matrix products round identically on both.
+        # The backup server receives its copy of this matrix in C order. Use C order here too, so
+        # that matrix products round identically on both servers.
         self._inverse = np.ascontiguousarray(scipy.linalg.cho_solve(factor, one))
         self._total = self.linear.sum(axis=0) - self._penalty
         self._n_corrections = 0
@@ -436,13 +461,16 @@ class ObjectiveModel:
 
 # -- the journal ----------------------------------------------------------------------------------
 
-# A journal file consists of this header line, an entry that identifies the row chunks, the
-# journal's entries, and a checksum of all entries. All numbers are 32-bit little-endian.
+# A journal file has four parts: this header line, a fingerprint of the data's row chunks, one entry
+# per gradient, and a checksum of the fingerprint and entries. All numbers are 32-bit little-endian.
 _HEADER = b"journal of dask_dml\n"
 
 
 def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) -> Journal | None:
-    """Read the journal of an earlier fit; if there is none, check that one can be written."""
+    """Read the order in which gradients arrived in an earlier fit.
+
+    If the file does not exist yet, check that it can be created, and return None.
+    """
     if path is None:
         return None
     file, argument = Path(path), f"Runtime(journal={str(path)!r})"
@@ -478,7 +506,10 @@ def read_journal(path: str | PathLike[str] | None, row_chunks: Sequence[int]) ->
 
 
 def write_journal(path: str | PathLike[str], row_chunks: Sequence[int], journal: Journal) -> None:
-    """Write the journal of a fit. A failure only warns, so that the fitted model is not lost."""
+    """Save the order in which a fit's gradients arrived.
+
+    A write error only gives a warning, so that the fitted model is not lost.
+    """
     content = np.vstack([_signature(row_chunks), journal]).astype("<u4").tobytes()
     try:
         with atomic_path(Path(path)) as staged:
@@ -493,6 +524,6 @@ def write_journal(path: str | PathLike[str], row_chunks: Sequence[int], journal:
 
 
 def _signature(row_chunks: Sequence[int]) -> Journal:
-    """Return a journal entry that identifies the row chunks, to detect a mismatched journal."""
+    """Return a fingerprint of the row chunks, used to detect a journal written for other data."""
     digest = crc32(np.array(row_chunks, np.int64).tobytes())
     return np.array([len(row_chunks), digest], np.uint32)

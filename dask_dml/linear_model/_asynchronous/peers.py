@@ -1,6 +1,6 @@
 """Asynchronous fits, in which workers train on their own blocks and exchange messages.
 
-The result is the warm start for a few synchronous rounds, which certify its gap.
+The result is used as a warm start for a few synchronous rounds, which bound the optimality gap.
 
 The workers either share a parameter server (`incremental_newton`) or are peers. Each peer has its
 own parameters and communicates only with its neighbours. With the default rule, "tracking", each
@@ -81,16 +81,18 @@ from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractio
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
 _MAX_COORDINATES = 4000
-# Time budget for the initial Hessian estimate, in full gradient passes.
+# Time budget for the initial Hessian estimate, relative to computing one gradient on all rows.
 _HESSIAN_PASSES = 0.5
-# Peers stop at this fraction of the tolerance. The margin is needed because the gap that the
-# synchronous rounds certify is a few times the remaining decrease.
+# Peers stop when the predicted decrease of the objective falls to this fraction of the tolerance.
+# The margin is needed because the optimality gap is checked afterwards with an upper bound, which
+# is a few times the true gap.
 _PEER_TOL_FACTOR = 0.1
-# Initial step size for each rule, where 1 is a full Newton step. With larger steps, peers with
-# heterogeneous data drift apart faster than mixing brings them together.
+# Initial step size for each update rule, where 1 is a full Newton step. With larger steps, peers
+# with heterogeneous data drift apart faster than averaging with neighbours brings them together.
 _INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
-# Peers reduce the step size if their largest predicted decrease has not fallen for `_PATIENCE`
-# windows of rounds (see `Leader`), or has grown by `_DIVERGENCE_FACTOR`.
+# At regular intervals, the peers check the largest decrease of the objective that any of them still
+# predicts (see `Leader`). They reduce the step size if that value has not fallen for `_PATIENCE`
+# checks, or has grown by `_DIVERGENCE_FACTOR`.
 _PATIENCE = 5
 _DIVERGENCE_FACTOR = 100.0
 _MAX_ROUNDS = 1000  # peers stop after this many exchanges, even if they have not converged
@@ -107,11 +109,11 @@ def minimise_asynchronously(
     passes: float,
     local_fraction: float,
 ) -> Outcome:
-    """Train asynchronously on the workers, then certify the result in synchronous rounds.
+    """Train asynchronously on the workers, then bound the optimality gap in synchronous rounds.
 
     See `minimise` for the parameters, and `choose_solver` for ``local_fraction``. Raises
-    `IncompatibleError` if the problem has too many coefficients, or if the journal belongs to a
-    different fit.
+    `IncompatibleError` if the problem has too many coefficients, or if the file given as
+    ``Runtime(journal=...)`` belongs to a different fit.
     """
     d = problem.n_coordinates
     if d > _MAX_COORDINATES:
@@ -131,7 +133,8 @@ def minimise_asynchronously(
         return minimise(problem, solver, first, *shared, rounds.passes, compares_workers=True)
 
     before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
-    # Solve a subsample first, unless the caller has supplied a warm start, which is better.
+    # Start from a fit to a subsample. Skip this if the caller has supplied a warm start, which is
+    # a better starting point.
     if before is not None and np.array_equal(start, problem.start()):
         start = run_synchronously(before, start).state.point
     trainer = _make_trainer(plan, problem, start, executor, rounds, journal)
@@ -148,7 +151,8 @@ def minimise_asynchronously(
     if plan.rule == "tracking":
         outcome = run_synchronously(after, start)
     else:
-        # "d-psgd" and "plain" stop short of the optimum. Keep their result, and only bound its gap.
+        # "d-psgd" and "plain" stop short of the optimum. Keep their result as it is, and run zero
+        # Newton iterations just to bound its optimality gap.
         outcome = run_synchronously(Newton(Goal.from_problem(problem, 0.0, 0)), start)
         reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)
         outcome = replace(outcome, state=replace(outcome.state, reason=reason))
@@ -158,13 +162,14 @@ def minimise_asynchronously(
 
 @dataclass
 class Rounds:
-    """Numbers the rounds of a multi-stage fit consecutively, and forwards their events."""
+    """Passes a multi-stage fit's progress to the callbacks, numbering the rounds across stages."""
 
     run: RunSpec
     emit: Callback
     passes: float  # passes over the full data so far
     n_rounds: int = 0
-    spent: list[RoundResult[Any]] = field(default_factory=list)  # costs not yet charged to a round
+    # Results of the set-up queries. `add_sweeps` includes their time and traffic in its rounds.
+    spent: list[RoundResult[Any]] = field(default_factory=list)
 
     def forward(self, event: Event) -> None:
         """Forward a stage's `RoundEnded` event with a new round number; drop all other events."""
@@ -174,7 +179,7 @@ class Rounds:
             self.n_rounds += 1
 
     def ask(self, executor: Executor, query: Query[A]) -> A:
-        """Run a preparatory query, whose cost is charged to the sweeps that follow."""
+        """Run a set-up query, and save its time and traffic for `add_sweeps` to report later."""
         result = executor.ask(query, self.n_rounds)
         self.spent.append(result)
         return result.total
@@ -182,7 +187,10 @@ class Rounds:
     def add_sweeps(
         self, what: str, result: RoundResult[TrainingResult], faults: Sequence[FaultEvent]
     ) -> None:
-        """Report each asynchronous sweep as a round, splitting time and traffic evenly."""
+        """Report each asynchronous sweep over the data to the callbacks as one round.
+
+        The total time and network traffic are divided evenly among the sweeps.
+        """
         trained = result.total.result
         objectives = trained.arrays["objectives"].tolist()
         whole = join_results([*self.spent, replace(result, passes=trained.values["passes"])])
@@ -210,13 +218,13 @@ def _make_trainer(
     rounds: Rounds,
     journal: Journal | None,
 ) -> Trainer | None:
-    """Build the trainer for a plan, starting from `point`.
+    """Build the configuration that the workers need to train asynchronously from `point`.
 
-    Returns None if the derivatives there are not finite. The synchronous rounds then identify the
-    faulty worker.
+    Returns None if the gradient or Hessian at `point` is not finite. The synchronous solver that
+    runs next then identifies the faulty worker.
     """
-    # Estimate the initial Hessian on as many rows as `_HESSIAN_PASSES` allows, but on at least the
-    # smallest subsample of `growing_fractions`.
+    # Estimate the initial Hessian on as many rows as the time budget `_HESSIAN_PASSES` allows. The
+    # minimum is the first subsample size that `growing_fractions` returns.
     cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
     fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
     sums = rounds.ask(executor, problem.request(Ask(point, 2, fraction)))
@@ -252,7 +260,8 @@ def _list_overshoot_events(run: RunSpec, result: RoundResult[TrainingResult]) ->
         return []
     evidence = f"the objective rose in {n_back} of {n_sweeps} sweeps over the data"
     action = "returned to the previous point and reduced the step size"
-    # Each overshoot costs two sweeps: the failed one, and one to re-evaluate the previous point.
+    # Each overshoot wastes two sweeps over the data: the one that failed, and one to re-evaluate
+    # the previous point.
     cost_s = min(2.0 * n_back / n_sweeps, 1.0) * result.seconds
     return [FaultEvent(time.time(), TOO_FAR, "", evidence, action, cost_s, run=run.run_id)]
 
@@ -265,9 +274,12 @@ class PeerFit:
     point: Array  # starting point, shape (d,)
     hessian: Array  # estimate of the objective's Hessian at `point`, shape (d, d)
     n_blocks: int
-    tol: float  # the fit stops when every peer predicts a decrease below this
+    # The fit stops when every peer predicts that the objective can fall by less than this.
+    tol: float
     rule: str = "tracking"  # one of "tracking", "d-psgd", "plain"
-    mixing: str | Array | None = None  # as returned by `check_mixing`; a matrix has shape (N, N)
+    # The weights with which peers average their parameters: the name of a scheme, an (N, N) matrix
+    # for N peers, or None for the default. See `check_mixing`.
+    mixing: str | Array | None = None
     # Addresses of the workers in each group. A group works synchronously, and its leader acts as
     # one peer. None makes each worker its own group; "hosts" makes one group per host.
     groups: str | Sequence[Sequence[str]] | None = None
@@ -287,12 +299,17 @@ class PeerFit:
                 yield from self._train_for_an_epoch(registration, exchange)
 
     def _train_for_an_epoch(self, registration: Registration, exchange: Exchange) -> Program[None]:
-        """Train until the membership changes or the fit ends; both raise `EpochEndedError`."""
+        """Train until a worker joins or leaves, or the fit ends.
+
+        Either event raises `EpochEndedError`. An "epoch" here is a period with a fixed set of
+        workers, not a pass over the data.
+        """
         members = exchange.begin_epoch()
         own = next(member for member in members if member.number == registration.number)
         groups = arrange_groups(members, self.groups)
-        # Losing a worker may change the number of groups, in which case default weights replace the
-        # `mixing` matrix. So a matrix of the wrong shape is an error only for the original workers.
+        # The `mixing` matrix needs one row per group, but a mismatch is an error only with the
+        # original workers. If losing a worker changes the number of groups, default weights are
+        # used instead.
         is_first = all(member.number < len(members) for member in members)
         if isinstance(self.mixing, np.ndarray) and is_first and len(self.mixing) != len(groups):
             raise IncompatibleError(
@@ -320,18 +337,19 @@ class PeerFit:
 
 
 class Leader:
-    """The training loop of one peer, which runs until the membership changes or the fit ends.
+    """The training loop of one peer. It runs until a worker joins or leaves, or the fit ends.
 
-    A peer is the leader of a group of workers. Only the "hybrid" topology has groups of several.
+    Each peer leads a group of workers. A group has a single worker, except in the "hybrid"
+    topology.
 
-    A peer's *error* is the decrease of the objective that it still predicts. Rounds are grouped
+    A peer's *error* is its estimate of how much further the objective can fall. Rounds are grouped
     into *windows*, each long enough for information to reach every peer. During a window, peers
     propagate the largest error that any of them had when the window began. They all end up with the
     same maximum, and so make the same decision: to stop, to continue, or to backtrack with a
     smaller step size.
 
-    An *evaluation* is a gradient, preconditioned by the estimated Hessian, with the value of the
-    objective appended.
+    An *evaluation* is the vector that `_evaluate` returns: the gradient multiplied by the inverse
+    of the estimated Hessian, with the value of the objective appended.
     """
 
     def __init__(
@@ -342,14 +360,16 @@ class Leader:
         self._own, *self._followers = groups[rank]
         self._n_groups = len(groups)
         weights = mixing_weights(fit.mixing, len(groups))
-        # Two peers exchange messages in both directions even if one of the two weights is zero.
+        # Two peers exchange messages in both directions, even if only one of them gives the other a
+        # nonzero averaging weight.
         linked = np.flatnonzero((weights[rank] > 0.0) | (weights[:, rank] > 0.0))
         self._neighbours = [groups[other][0] for other in linked.tolist()]
         self._weights = weights[rank, linked]
         self._n_mixings = count_mixings(weights) if fit.rule == "tracking" else 1
         self._window = -(-diameter(weights) // self._n_mixings)
         self._factor = scipy.linalg.cho_factor(fit.hessian)
-        self._error = np.inf  # largest predicted decrease that this peer has heard of
+        # The largest estimate, among those this peer has heard, of how far the objective can fall.
+        self._error = np.inf
         self._n_rounds = 0
         self._n_evaluations = 0
 
@@ -368,7 +388,8 @@ class Leader:
         point, own, tracked = yield from self._start()
         error = self._expected_decrease(tracked[:-1])
         if not np.isfinite(error):
-            return point  # no step can help, so let the synchronous rounds diagnose the problem
+            # No step can help, so let the synchronous solver that runs next diagnose the problem.
+            return point
         while n_worse < _PATIENCE and not self._error > _DIVERGENCE_FACTOR * least:
             first, self._error = point, error
             for _ in range(self._window):
@@ -387,7 +408,11 @@ class Leader:
         return 0.5 * float(direction @ self._fit.hessian @ direction)
 
     def _start(self) -> Program[tuple[Array, Array, Array]]:
-        """Return the starting point, the local evaluation, and the tracked global evaluation."""
+        """Agree on a starting point with the other peers, and evaluate the objective there.
+
+        Returns the point, the result of `_evaluate` on this group's rows, and the approximate mean
+        of that result over all peers.
+        """
         point = self._exchange.point = yield from self._consensus(self._exchange.point)
         own = yield from self._evaluate(point)
         # Initialise `tracked` with the mean over all peers, because this peer's own gradient may be
@@ -397,7 +422,7 @@ class Leader:
         return point, own, tracked
 
     def _consensus(self, array: Array) -> Program[Array]:
-        """Return the approximate mean of an array over all peers, by one window of mixing."""
+        """Approximate an array's mean over all peers by repeatedly averaging with neighbours."""
         for _ in range(self._window):
             array = yield from self._mix(array)
         return array
@@ -407,8 +432,8 @@ class Leader:
     ) -> Program[tuple[Array, Array, Array]]:
         """Take one step, and return the new `point`, `own` and `tracked`.
 
-        `own` is the evaluation on this group's rows, and `tracked` this peer's estimate of the
-        evaluation on all rows.
+        `own` is the preconditioned gradient on this group's rows, with the objective appended.
+        `tracked` is this peer's estimate of the same vector on all rows.
         """
         if self._fit.rule == "plain":
             mean = yield from self._mix_evaluations(point)
@@ -423,7 +448,7 @@ class Leader:
         return point, new, tracked
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
-        """Have the neighbours evaluate their rows at this peer's point; return the mean."""
+        """Have each neighbour run `_evaluate` at this peer's point; return the weighted mean."""
         points, number = (yield from self._exchange_arrays(point)), self._n_rounds
         for neighbour, theirs in zip(self._neighbours, points, strict=True):
             evaluation = yield from self._evaluate(theirs)
@@ -452,9 +477,10 @@ class Leader:
         return swapped[:, :-1]
 
     def _evaluate(self, point: Array) -> Program[Array]:
-        """Evaluate the objective on this group's rows, with the loss scaled by the group count.
+        """Return the preconditioned gradient on this group's rows, with the objective appended.
 
-        The mean of these evaluations over all groups is the true objective.
+        The loss is multiplied by the number of groups. Averaging the results of all groups
+        therefore gives the values for the full data.
         """
         number = self._n_evaluations
         self._n_evaluations += 1

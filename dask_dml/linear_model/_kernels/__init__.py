@@ -1,7 +1,7 @@
 """Numba kernels for linear models, which follow the conventions of `_matrix.kernels`.
 
-- `sums`: loss, gradient and Gram matrix of dense rows, or of a block of their columns;
+- `sums`: the loss, gradient and Gram matrix of dense data, and products with a subset of columns;
 - `steps`: the inner loop of stochastic gradient descent.
 
-The losses are in `_loss`, whose docstring explains how to add one.
+The loss functions are in the `_loss` package, whose docstring explains how to add a new loss.
 """

@@ -1,9 +1,9 @@
 """The inner loop of stochastic gradient descent over the rows of a block.
 
 The coefficients are stored as ``scale * theta``, so the L2 penalty costs one multiplication per
-step. A step on sparse rows touches only the columns with stored values. The other columns are
-updated lazily: their L1 penalty is applied when a row next touches them, and their sum over all
-steps (for averaged SGD) is reconstructed from the changes.
+step. A step on sparse rows touches only the columns with stored values, and the other columns are
+updated lazily. A column's L1 penalty is applied when a row next touches it. For averaged SGD, each
+coefficient's sum over all steps is reconstructed later from the changes made to that coefficient.
 
 See Tsuruoka, Tsujii & Ananiadou 2009 for the cumulative L1 penalty.
 """
@@ -46,7 +46,8 @@ _MAX_DERIVATIVE = 1e12
 # Once `scale` falls below this, it is multiplied into `theta` and reset to 1, as in scikit-learn.
 # Otherwise `theta` could overflow.
 _MIN_SCALE = 1e-9
-# Rows are visited in random order, so every cache line of a row is prefetched this many rows ahead.
+# Rows are visited in random order, which the CPU cannot predict. So the kernel prefetches the whole
+# row that it will visit this many rows later.
 _ROWS_AHEAD = 8
 
 
@@ -59,12 +60,12 @@ class StepRows(NamedTuple):
     indptr: Any
     weight: Array  # empty if the rows are not weighted
     order: Any  # indices of the rows to visit
-    target: Array  # already permuted into that order
+    target: Array  # `target[i]` is the target of row `order[i]`
 
 
 @functools.cache
 def stepper(value: Any, index: Any) -> Callable[..., None]:
-    """Compile `_run_steps` for the given types of values and column indices."""
+    """Compile the SGD loop `_run_steps` for the given dtypes of X's values and column indices."""
     rows = record(
         StepRows,
         data=read_only(1, value),
@@ -82,7 +83,11 @@ def stepper(value: Any, index: Any) -> Callable[..., None]:
 
 @inlined
 def _loss(kind: int, score: float, y: float, width: float) -> Any:
-    """Return a row's loss and its derivative. For the classification losses, y is -1 or 1."""
+    """Return a row's loss, and its derivative with respect to the raw prediction ``score``.
+
+    For the classification losses, y is -1 or 1. ``width`` is the loss's threshold parameter, such
+    as epsilon for the Huber loss.
+    """
     if kind == LOG:
         margin = y * score
         tail = exp(-abs(margin))
@@ -113,7 +118,7 @@ def _loss(kind: int, score: float, y: float, width: float) -> Any:
 
 @inlined
 def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -> Any:
-    """Return the dot product of a row and the coefficients of one output."""
+    """Return the dot product of the row ``data[first:last]`` and the coefficients ``theta[k]``."""
     sum_, at = 0.0, first
     if len(indices):
         for at in range(first, last):
@@ -133,7 +138,7 @@ def _dot(data: Any, indices: Any, first: int, last: int, theta: Array, k: int) -
 def _add(
     data: Any, indices: Any, first: int, last: int, factor: float, theta: Array, k: int
 ) -> Any:
-    """Add a multiple of a row to the coefficients of one output."""
+    """Add ``factor`` times the row ``data[first:last]`` to the coefficients ``theta[k]``."""
     at = first
     if len(indices):
         for at in range(first, last):
@@ -170,7 +175,11 @@ def _penalise(
 def _flush_lazy_updates(
     theta: Array, theta_sum: Array, l1_applied: Array, missed: Array, scale: float, scale_sum: float
 ) -> Any:
-    """Flush the lazy updates: apply pending L1 penalties and the scale, and update `theta_sum`."""
+    """Bring all coefficients up to date with the work that the SGD steps have deferred.
+
+    This applies the pending L1 penalties, updates the running sum `theta_sum` for averaged SGD, and
+    multiplies `scale` into `theta`.
+    """
     for j in range(theta.shape[1] - 1):
         if len(l1_applied):
             _penalise(theta, l1_applied, missed, j, scale, scale_sum)
@@ -192,8 +201,9 @@ def _run_steps(
 ) -> None:
     """Take one step per mini-batch of the rows, updating `state` in place.
 
-    `clock` is the index of the first step. It determines the step size, and advances by `pace` per
-    step. See `StepRequest` for the other arguments.
+    `clock` is the global step count at the first step, and determines the learning rate. It
+    advances by `pace` per step, to include the steps that other blocks take in parallel. See
+    `StepRequest` for the other arguments.
     """
     data, indices, indptr = rows.data, rows.indices, rows.indptr
     weight, order, target = rows.weight, rows.order, rows.target
@@ -201,8 +211,9 @@ def _run_steps(
     n_averages, n_l1_tables = int(rule.average_from > 0.0), int(rule.absolute > 0.0)
     theta_sum, velocity = state[n_averages], state[len(state) - 1]
     l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
-    # Averaged SGD needs the sum of the coefficients over all steps. Since the last flush, that sum
-    # is ``scale_sum * theta - missed``: `missed` removes each change from the steps before it.
+    # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
+    # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
+    # count each change to `theta` as if it had been there from the start; `missed` is the excess.
     scale, scale_sum, eta = 1.0, 0.0, rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
@@ -237,7 +248,8 @@ def _run_steps(
                     y = 1.0 if is_inside else -1.0
                     factor = class_weight[k, int(is_inside)]
                 loss, slope = _loss(rule.loss, score, y, rule.width)
-                # Propagate a NaN score, which some losses would hide.
+                # Adding ``0.0 * score`` makes the total NaN if the prediction is NaN. Some losses
+                # would otherwise hide that by returning 0.
                 losses[k] += loss + 0.0 * score
                 move = -eta * min(max(slope, -_MAX_DERIVATIVE), _MAX_DERIVATIVE)
                 if rule.schedule >= PASSIVE:

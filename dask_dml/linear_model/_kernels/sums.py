@@ -1,21 +1,27 @@
-"""Loss, gradient and Gram matrix of dense rows; scores and gradients of a block of columns.
+"""Kernels for the loss, gradient and Gram matrix of a linear model on dense data.
 
-Rows are copied into cache-sized sub-blocks, converted to float64 and centred. The copy gains a
-column of ones for the intercept, and another column if the width of the loss is estimated. It is
-laid out in *panels*: the first eight columns of all rows, then the next eight, and so on. Wide rows
-are not copied if only a gradient is needed. Column blocks are not copied either; their scores and
-their gradients take one pass each.
+In this module, a *score* is a raw prediction, and a *term* is one coefficient of one output.
+
+`sum_rows` copies the rows into cache-sized *sub-blocks*, converting them to float64 and centring
+them. The copy gains a column of ones for the intercept. It gains another column if the loss has a
+scale parameter to estimate (its *width*), as in Huber regression. The copy is laid out in *panels*:
+the first eight columns of all rows, then the next eight, and so on. Rows with many columns are read
+in place instead, if only a gradient is needed.
+
+`score_columns` and `sum_columns` are for data that is split by columns. Each makes one pass over
+its columns, reading them in place.
 
 To keep results deterministic, every sum has a fixed order:
 
-- the score of a row adds eight partial sums, each over every eighth column;
-- within a sub-block, the loss adds eight partial sums, each over every eighth row;
-- within a sub-block, the gradient adds four partial sums, each over every fourth row. Gradients of
-  uncopied rows, gradients of eight outputs at once, and Gram matrices are summed in row order;
-- sub-blocks are added in order.
+- A row's score is the total of eight partial sums, each over every eighth column.
+- A sub-block's loss is the total of eight partial sums, each over every eighth row.
+- A sub-block's gradient is the total of four partial sums, each over every fourth row. It is summed
+  in row order instead if the rows are read in place, or if eight outputs are computed at once.
+- A sub-block's Gram matrix is summed in row order.
+- The results of the sub-blocks are added in order.
 
-A subsampled Gram matrix uses a contiguous run of rows from each sub-block, because these rows are
-already in cache.
+If the Gram matrix is estimated from a subsample, that subsample is a contiguous run of rows from
+each sub-block, because those rows are already in the CPU cache.
 """
 
 from __future__ import annotations
@@ -50,7 +56,8 @@ from dask_dml.linear_model._objective.output_pairs import join_outputs, output_p
 _SCRATCH_BYTES = 128 * 1024
 _MAX_ROWS = 256
 _MIN_ROWS = 16
-# Rows with more terms than this are not copied into panels, so their sub-blocks can be larger.
+# With more coefficients than this, a gradient is computed from X in place rather than from a copy.
+# The rows are then processed in larger batches, of about `_WIDE_BYTES`.
 _WIDE_TERMS = 128
 _WIDE_BYTES = 512 * 1024
 # Prefetch this many rows ahead, because reading from memory takes as long as the arithmetic.
@@ -58,31 +65,45 @@ _ROWS_AHEAD = 64
 
 
 class _DenseRows(NamedTuple):
-    """A contiguous piece of a block."""
+    """A run of consecutive rows from a dense block, with their targets and sample weights."""
 
     X: Any
     target: Any
     weight: Array  # empty if the rows are not weighted
-    first_subblock: int  # index of the piece's first sub-block within the block
+    # The kernel splits the whole block into cache-sized sub-blocks. This is the index of the
+    # sub-block at which these rows start.
+    first_subblock: int
 
 
 class _Plan(NamedTuple):
-    """What `_add_sums` computes, and how it divides the rows."""
+    """Settings for the `_add_sums` kernel: what to compute, and how to batch the rows."""
 
-    n_terms: int  # number of coefficients per output, before padding
-    has_width: bool  # whether the last term is the width of the loss
-    is_wide: bool  # whether the rows are read in place instead of being copied into panels
-    max_rows: int  # number of rows per sub-block
-    gram_rows: int  # number of rows per sub-block that the Gram matrices use
-    pairs: NDArray[np.int64]  # the two outputs of each Gram matrix
+    # Number of coefficients per output, including any intercept, before padding to a multiple of 8.
+    n_terms: int
+    # Whether the last coefficient is the scale parameter of the loss, as in Huber regression.
+    has_width: bool
+    # Whether the rows have so many columns that they are read in place instead of being copied.
+    is_wide: bool
+    # The rows are processed in cache-sized sub-blocks of `max_rows` rows. Only `gram_rows` rows of
+    # each sub-block contribute to the Gram matrices.
+    max_rows: int
+    gram_rows: int
+    # One Gram matrix is computed for each pair of output indices in this array, shape (pairs, 2).
+    pairs: NDArray[np.int64]
 
 
 class _Sums(NamedTuple):
-    """The arrays that `_add_sums` adds to. Their terms are padded to a multiple of eight."""
+    """The arrays in which `_add_sums` accumulates its results.
+
+    K is the number of outputs. "terms" is the number of coefficients per output, padded to a
+    multiple of eight.
+    """
 
     loss: Array  # shape (1,)
     gradient: Array  # shape (K, terms)
-    grams: Array  # upper triangles, shape (pairs, terms, terms); empty if they are not needed
+    # The upper triangle of one Gram matrix per pair of outputs, shape (pairs, terms, terms). The
+    # array is empty if no Gram matrix is needed.
+    grams: Array
 
 
 def sum_rows(
@@ -105,7 +126,8 @@ def sum_rows(
     pairs = np.array(output_pairs(n_outputs, loss.is_coupled), np.int64)
     grams = np.zeros((len(pairs) if gram_fraction else 0, padded, padded))
     sums = _Sums(np.zeros(1), np.zeros_like(theta), grams)
-    # Copying wide rows does not pay off if they are read only for one score and one gradient.
+    # Rows with many columns are read in place if they are needed only for one raw prediction and
+    # one gradient. Copying them first would cost more than it saves.
     is_wide = not gram_fraction and n_outputs == 1 and not loss.has_width and padded > _WIDE_TERMS
     fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // (8 * (padded + 3 * n_outputs))
     max_rows = min(max(fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
@@ -187,8 +209,9 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, padded = theta.shape
     n_panels = padded // LANES
-    # The panels may have more rows and columns than the data. Spare columns are zero, and spare
-    # rows have zero residuals, so neither adds to the sums.
+    # `panels` holds a centred copy of the current rows, in groups of eight columns. It may have
+    # more rows and columns than the data. Spare columns are zero, and spare rows have zero
+    # residuals, so neither adds to the sums.
     panels = _panels(1 if is_wide else n_panels, max_rows)
     scaled = _panels(n_panels if len(grams) else 0, max_rows)
     last = np.zeros(LANES)
@@ -211,7 +234,7 @@ def _add_sums(
             if has_width:
                 panels[(n_terms - 1) // LANES, :, (n_terms - 1) % LANES] = 0.0
             _fill_and_score(X, start, m, center, last, theta, panels, scores)
-        # Convert the targets one sub-block at a time, to avoid allocating a full copy every round.
+        # Convert only the current rows' targets to float64, to avoid copying all of y on each call.
         targets[:m] = target[start : start + m]
         evaluate(scores, targets[:m], parameters, terms)
         if has_width:
@@ -237,7 +260,8 @@ def _add_sums(
         else:
             _add_gradient(panels, residuals, whole, gradient)
         n_in_gram = min(plan.gram_rows, m)
-        # A multiplicative hash of the sub-block's index picks the first row for the Gram matrix.
+        # The Gram matrix uses `n_in_gram` consecutive rows of this sub-block. The first of them is
+        # chosen pseudo-randomly, by a multiplicative hash of the sub-block's index.
         draw = (rows.first_subblock + start // max_rows) * 2654435761 % 4294967296 // 65536
         first = draw % (m - n_in_gram + 1)
         for number in range(len(grams)):
@@ -259,9 +283,13 @@ def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
 
 @inlined
 def _panels(n_panels: int, n_rows: int) -> Array:
-    """Allocate zeroed panels, aligned so that each row's eight values fill one cache line."""
-    # The spare rows keep a row's values from lying a multiple of 4096 bytes apart. At that distance
-    # the CPU mistakes a load for a read of data that it has just stored (4K aliasing).
+    """Allocate a zeroed buffer for ``n_rows`` rows, stored as ``n_panels`` groups of eight columns.
+
+    The buffer is aligned so that a row's eight values in each group fill one cache line.
+    """
+    # Allocate eight spare rows, so that the column groups do not lie a multiple of 4096 bytes
+    # apart. At that distance, the CPU mistakes a load for a read of data that it has just stored,
+    # and stalls (4K aliasing).
     capacity = n_rows + LANES
     size = n_panels * capacity * LANES
     buffer = np.zeros(size + LANES)
@@ -280,8 +308,9 @@ def _fill_and_score(
     panels: Array,
     scores: Array,
 ) -> None:
-    """Copy centred rows into the panels and compute their scores, eight rows at a time.
+    """Centre m rows of X, copy them into ``panels``, and write their raw predictions to ``scores``.
 
+    The rows are processed eight at a time.
     This is one long function because Numba updates array reference counts on every nested call.
     """
     n_columns, capacity = X.shape[1], panels.shape[1]
@@ -305,7 +334,8 @@ def _fill_and_score(
             for g in range(n_of_columns):
                 t, shift = load(theta, g * LANES), load(center, g * LANES)
                 at, put = row + g * LANES, (g * capacity + i) * LANES
-                # Values past the last column belong to the next row, so replace them with padding.
+                # A SIMD load that passes the last column reads into the next row. Keep this row's
+                # `n_own` values, and replace the rest with padding.
                 n_own = n_columns - g * LANES
                 x = blend(load(X, at) - shift, padding, n_own)
                 store(panels, put, x)
@@ -364,7 +394,11 @@ def _n_fast(X: Any, start: int, m: int) -> int:
 
 @inlined
 def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: Array) -> None:
-    """Copy the trailing columns of wide rows (fewer than eight) and the intercept into a panel."""
+    """Copy the columns that do not fill a SIMD vector of eight into the buffer ``tails``.
+
+    These are the last ``n_columns % 8`` columns of the m rows from `start`. They are centred, and
+    padded to eight with the values in ``last``: a 1 for any intercept, and zeros.
+    """
     n_columns = X.shape[1]
     first = n_columns // LANES * LANES
     n_left = n_columns - first
@@ -372,7 +406,8 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
     if n_fast > 0:
         shift, padding = load(center, first), load(last, 0)
         for i in range(n_fast):
-            # Values past the last column belong to the next row, so replace them with padding.
+            # The SIMD load passes the last column and reads into the next row. Keep this row's
+            # `n_left` values, and replace the rest with padding.
             values = load(X, (start + i) * n_columns + first) - shift
             store(tails, i * LANES, blend(values, padding, n_left))
     for i in range(max(n_fast, 0), m):
@@ -384,7 +419,7 @@ def _fill_tails(X: Any, start: int, m: int, center: Array, last: Array, tails: A
 def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
     """Return the flat offsets of four consecutive rows, the first of which is ``start + i``.
 
-    Rows past the sub-block's last row, ``start + m - 1``, get that row's offset.
+    Only m rows from ``start`` are valid. Any row beyond them gets the last valid row's offset.
     """
     first, last = start + i, start + m - 1
     return (
@@ -399,7 +434,10 @@ def _four_rows(start: int, i: int, m: int, n_columns: int) -> Any:
 def _score_rows(
     X: Any, start: int, m: int, theta: Array, center: Array, tails: Array, scores: Array
 ) -> None:
-    """Compute scores directly from `X`, reading only the trailing columns from a copy."""
+    """Write the raw predictions of the m rows from `start` to ``scores``, reading `X` in place.
+
+    Only the last ``n_columns % 8`` columns are read from a copy, ``tails``; see `_fill_tails`.
+    """
     n_columns, padded = X.shape[1], theta.shape[1]
     n_whole = n_columns // LANES * LANES
     for i in range(0, m, 4):
@@ -429,7 +467,7 @@ def _add_gradient_of_rows(
 ) -> None:
     """Add each row times its residual to `sums`, in row order and without copying the rows.
 
-    The residuals must be zero beyond the m rows.
+    The entries of `residuals` after the first m must be zero, as rows are processed four at a time.
     """
     n_columns, padded = X.shape[1], sums.shape[1]
     n_whole = n_columns // LANES * LANES

@@ -38,30 +38,33 @@ from dask_dml.linear_model._objective.output_pairs import add_pair, iterate_pair
 if TYPE_CHECKING:
     from dask_dml.linear_model._objective.request import Request
 
-# `_mirror` copies this many rows and columns at a time, so that they fit in the CPU cache.
+# `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
+# each band fits in the CPU cache.
 _BAND = 64
 
 
 @dataclass(frozen=True, slots=True)
 class CodedGram(SumRecord):
-    """Compact sums for categorical data, expanded to a Gram matrix after all blocks are added.
+    """A compact form of the Gram matrix of data with one-hot encoded categorical features.
 
-    The Gram matrix has an entry for every pair of columns. `tables` only covers the pairs that can
-    be non-zero in the same row, so it is much smaller when there are many categories.
+    A full Gram matrix has an entry for every pair of columns. `tables` only covers the pairs that
+    can be non-zero in the same row, so it is much smaller when there are many categories. It is
+    expanded to the full matrix after the results of all blocks have been added.
     """
 
-    tables: dict[tuple[int, int], Array]  # one per pair of outputs; see `_matrix.kernels.codes`
-    n_numbers: int
+    # One table of sums for each pair of model outputs. `_matrix.kernels.codes` defines the layout.
+    tables: dict[tuple[int, int], Array]
+    n_numbers: int  # number of numeric features
     sizes: tuple[int, ...]  # number of categories of each categorical feature
-    center: Array  # centre of every column, shape (p,)
-    shape: tuple[int, int]  # (number of outputs, number of terms)
+    center: Array  # value that is subtracted from each column to centre it, shape (p,)
+    shape: tuple[int, int]  # (number of outputs, coefficients per output including any intercept)
 
     def __add__(self, other: Self) -> Self:
         total = {pair: table + other.tables[pair] for pair, table in self.tables.items()}
         return replace(self, tables=total)
 
     def build(self) -> Array:
-        """Build the Gram matrix of the centred columns, ordered by output."""
+        """Build the full Gram matrix of the centred features, with entries grouped by output."""
         from dask_dml._matrix.kernels.codes import build_gram
 
         pair_grams = {
@@ -73,20 +76,25 @@ class CodedGram(SumRecord):
 
 @dataclass(frozen=True, slots=True)
 class Statistics(SumRecord):
-    """The loss and its derivatives, summed over the rows of one or more blocks."""
+    """The loss and its derivatives, summed over the rows of one or more blocks.
+
+    In the shapes, K is the number of outputs. q is the number of coefficients per output, including
+    any intercept.
+    """
 
     n_rows: int
     loss: float  # weighted sum of losses
-    gradient: Array  # gradient of that sum, shape (K, q)
-    gram: Array | None  # Hessian of that sum, ordered by output, shape (K * q, K * q)
+    gradient: Array  # gradient of `loss`, shape (K, q)
+    gram: Array | None  # Hessian of `loss`, with entries grouped by output, shape (K * q, K * q)
     # The objective's gradient (including the penalty), multiplied by the inverse of the
     # preconditioner. The shape is (K, q).
     preconditioned: Array | None = None
-    # For categorical data, this replaces `gram` until all blocks are added; see `with_gram`.
+    # For categorical data, the Hessian is stored here in compact form, and `gram` is None.
+    # `with_gram` expands it after the results of all blocks have been added.
     coded: CodedGram | None = None
 
     def with_gram(self) -> Self:
-        """Return these sums with `coded`, if present, expanded to a full Gram matrix."""
+        """Return these sums with the compact Gram matrix (`coded`), if any, expanded to `gram`."""
         return self if self.coded is None else replace(self, gram=self.coded.build(), coded=None)
 
 
@@ -96,7 +104,7 @@ def block_statistics(
     target: NDArray[np.generic],
     weight: Array | None,
 ) -> Statistics:
-    """Compute the sums of one block.
+    """Sum the loss and its derivatives over the rows of one block.
 
     X has shape (n, p) and any real dtype. The target has shape (n,) and holds class indices or
     regression targets. If `weight` is None, every row has weight 1.
@@ -105,7 +113,11 @@ def block_statistics(
 
 
 def sum_block(request: Request, block: EncodedBlock) -> Statistics:
-    """Compute the sums of one block; call `with_gram` after adding up all the blocks."""
+    """Sum the loss and its derivatives over the rows of one block.
+
+    For categorical data, the Gram matrix is returned in compact form. Add up the results of all
+    blocks first, and then call `Statistics.with_gram` to expand it.
+    """
     X, target, weight, _ = block
     block = EncodedBlock(X, target, aligned_weight(weight))
     if request.share < 1.0:
@@ -142,7 +154,7 @@ def take_block_rows(block: EncodedBlock, rows: Any) -> EncodedBlock:
 
 
 def _sum_sample(request: Request, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:
-    """Compute the sums over the drawn rows, scaled up to estimate the whole block's sums."""
+    """Sum over the subsample `drawn`, and scale the result to estimate the whole block's sums."""
     sums = sum_block(request, take_block_rows(block, drawn)).with_gram()
     n_rows = len(block.target)
     factor = n_rows / max(len(drawn), 1)
@@ -151,7 +163,7 @@ def _sum_sample(request: Request, block: EncodedBlock, drawn: NDArray[np.intp]) 
 
 
 def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBlock) -> Array | None:
-    """Compute the Gram matrix of some columns and the intercept."""
+    """Compute the Gram matrix for the given columns only, plus the intercept if there is one."""
     terms = np.append(columns, np.arange(len(request.center), request.theta.shape[1]))
     if not len(terms):
         return np.zeros((0, 0))
@@ -161,7 +173,7 @@ def _sum_columns(request: Request, columns: NDArray[np.intp], block: EncodedBloc
 
 
 def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
-    """Compute the sums of a sparse or categorical block; see `ImplicitRows`."""
+    """Sum the loss and its derivatives over a sparse or categorical block, without densifying."""
     from dask_dml._loss.kernels import make_loss_evaluator
 
     X, target, weight, _ = block
@@ -172,14 +184,17 @@ def _sum_implicit(request: Request, block: EncodedBlock) -> Statistics:
     shift, center = split_center(rows, request.center)
     evaluate = make_loss_evaluator(request.loss)
     loss_sum = 0.0
-    # The last row of `gradient` belongs to a column of ones, so it accumulates the sum of the
-    # pointwise gradients.
+    # `gradient` has one extra row for the intercept. That row accumulates the plain sum of the
+    # per-sample loss derivatives.
     gradient = np.zeros((n_columns + 1, n_outputs))
-    # Evaluating the loss on zero rows reveals which pairs of outputs need a Gram matrix.
+    # Evaluate the loss on an empty array, only to learn which pairs of outputs need a Gram matrix.
     empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
     grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
-    # `LossTerms.width_column` acts as an extra feature. `across` sums its Gram entries with the
-    # other columns, `square` its diagonal Gram entry, and `slope` its gradient entry.
+    # The Huber loss also fits a scale parameter, called its width. The derivatives for the width
+    # are obtained by treating `LossTerms.width_column` as an extra feature. For that feature:
+    # - `across` holds its off-diagonal Gram entries;
+    # - `square` holds its diagonal Gram entry;
+    # - `slope` holds its gradient entry.
     across, square, slope = np.zeros((n_columns + 1, 1)), 0.0, 0.0
     for span, part, raw_prediction in score_parts(rows, theta, shift, center):
         terms = evaluate(raw_prediction, target[span], request.order)
@@ -222,7 +237,7 @@ def sum_by_blas(
     request: Request,
     block: EncodedBlock,
 ) -> Statistics:
-    """Compute the sums with BLAS, which is fastest for Gram matrices of many columns."""
+    """Sum the loss and its derivatives with BLAS, which is fastest for large Gram matrices."""
     from dask_dml._matrix.kernels.products import add_outer_products
 
     X, target, weight, _ = block
@@ -230,7 +245,8 @@ def sum_by_blas(
     loss_sum, gradient = 0.0, np.zeros((n_outputs, n_terms))
     size = n_outputs * n_terms if request.order == 2 else 0
     gram = np.zeros((size, size), request.gram_dtype)
-    # With a single output, each float64 sub-block is used only once, so it can be scaled in place.
+    # With a single output, each float64 chunk of rows is used only once, so it can be multiplied by
+    # the row weights in place. Otherwise the product goes into `scratch`.
     is_in_place = n_outputs == 1 and request.gram_dtype == np.float64
     scratch = np.empty((0 if is_in_place else scratch_rows(n_terms), n_terms), request.gram_dtype)
     generator = np.random.default_rng(SAMPLE_SEED)
@@ -257,7 +273,8 @@ def sum_by_blas(
                 scaled = design if is_in_place else scratch[: len(design)]
                 np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
                 if n_outputs == 1:
-                    # BLAS updates one triangle in place, which saves passes over a large matrix.
+                    # BLAS updates only one triangle of `gram`, in place. This saves memory traffic
+                    # when the matrix is large.
                     add_outer_products(gram, scaled)
                 else:
                     # NumPy uses syrk for a matrix times its own transpose, which halves the work.

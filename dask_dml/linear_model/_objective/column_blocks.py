@@ -1,8 +1,13 @@
 """Evaluation of the objective when the columns are split into blocks, possibly across machines.
 
-Such data is evaluated in three phases; see `_engine.query`. Workers exchange only raw predictions
-("scores") and pointwise gradients ("residuals"), one number per row and output. Up to rounding, the
-result is the same as for unsplit rows.
+An evaluation has three phases (see `_engine.query.Phases`):
+
+1. Each column block computes its contribution to the raw predictions ("scores").
+2. The worker that holds the target computes the loss and each row's loss derivative ("residual").
+3. Each column block computes its slice of the gradient from the residuals.
+
+Workers exchange only scores and residuals, one number per row and output. Up to rounding, the
+result is the same as when the columns are not split.
 
 The preconditioner is block-diagonal. For each output, the worker that holds a column block forms
 and factorises the objective's Hessian with respect to the coefficients of those columns. In later
@@ -49,7 +54,10 @@ _RIDGE = 1e-10
 
 @dataclass(frozen=True, slots=True)
 class PhaseQuery(EncodedQuery[Any]):
-    """Wraps the `Phases` in `whole` as a query. See `Query` for `keeps_parts`."""
+    """Query that runs `whole`, a three-phase computation on data that is split by columns.
+
+    If `keeps_parts` is True, each worker keeps the result for its own columns for later use.
+    """
 
     whole: Phases[Any]
     keeps_parts: bool = False
@@ -67,9 +75,9 @@ class PhaseQuery(EncodedQuery[Any]):
 
 @dataclass(frozen=True)
 class StatisticsPhases:
-    """The three phases that compute the loss and gradient of column-split data.
+    """The three phases that compute the loss and gradient of data that is split by columns.
 
-    They do not compute a Gram matrix, which would need all the columns of a row on one worker.
+    No Gram matrix is computed, since that would need all the columns of a row on one worker.
     `edges` holds the boundaries of the column blocks; see `column_edges`.
     """
 
@@ -129,10 +137,10 @@ class ScoresPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class LossPhase(Phase):
-    """Computes the loss and each row's weighted pointwise gradient (its residual).
+    """Computes the summed loss, and each row's weighted loss derivative (its "residual").
 
-    The gradient in the returned sums covers only the intercepts. It is also preconditioned if
-    `slope` and `hessian` are given.
+    The returned gradient covers only the intercepts. If `slope` and `hessian` are given, the
+    preconditioned gradient of the intercepts is returned too.
 
     - `intercepts`: shape (K, 1), or (K, 0) if the model has no intercept.
     - `slope`: the penalty's gradient for the intercepts, divided by the total number of rows.
@@ -176,9 +184,10 @@ class LossPhase(Phase):
 
 @dataclass(frozen=True, slots=True)
 class GradientPhase(Phase):
-    """Computes one column block's slice of the gradient from the residuals of shape (n, K).
+    """Computes one column block's slice of the gradient.
 
-    The result has shape (K, p_c), where p_c is the number of columns in the block.
+    `residual` holds each row's weighted loss derivative, shape (n, K). The result has shape
+    (K, p_c), where p_c is the number of columns in the block.
     """
 
     center: Array | None
@@ -205,10 +214,10 @@ class GradientPhase(Phase):
 def _iterate_terms(
     loss: Loss, raw_prediction: Array, intercepts: Array, target: NDArray[np.generic], order: int
 ) -> Iterator[tuple[slice, LossTerms]]:
-    """Evaluate a loss one sub-block at a time, yielding each slice of rows and its loss terms.
+    """Evaluate a loss on successive slices of rows, yielding each slice and its `LossTerms`.
 
-    Each iteration may overwrite the previous terms. `raw_prediction` has shape (n, K) and does not
-    yet include the intercepts.
+    The yielded arrays may be overwritten in the next iteration. `raw_prediction` has shape (n, K)
+    and does not yet include the intercepts.
     """
     from dask_dml._loss.kernels import make_loss_evaluator
 
@@ -253,7 +262,7 @@ class HessianSums(SumRecord):
 
 
 class HessianPhases(StatisticsPhases):
-    """Computes each column block's Hessian of the loss, at the preconditioner's point."""
+    """Computes each column block's Hessian of the loss, at the point `Preconditioner.theta`."""
 
     def scores_phase(self, column_block: int) -> ScoresPhase:
         theta = _get_preconditioner(self.request).theta[:, self._columns(column_block)]
@@ -279,7 +288,7 @@ def _get_preconditioner(request: Request) -> Preconditioner:
 
 @dataclass(frozen=True, slots=True)
 class PointwiseHessianPhase(Phase):
-    """Computes the diagonal of each row's weighted pointwise hessian, shape (n, K)."""
+    """Computes each row's weighted second derivative of the loss for each output, shape (n, K)."""
 
     loss: Loss
     intercepts: Array
@@ -301,8 +310,8 @@ class PointwiseHessianPhase(Phase):
 class GramPhase(Phase):
     """Computes ``(X - center).T @ diag(hessian[:, k]) @ (X - center)`` for each output k.
 
-    `hessian` holds the pointwise hessians, shape (n, K), which must be non-negative. For a column
-    block of p_c columns, the result has shape (K, p_c, p_c).
+    `hessian` holds each row's second derivatives of the loss, shape (n, K), which must be
+    non-negative. For a block of p_c columns, the result has shape (K, p_c, p_c).
     """
 
     center: Array | None
@@ -354,11 +363,13 @@ def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
 class PreconditionedPhases(StatisticsPhases):
     """Computes the loss, its gradient, and the preconditioned gradient of the full objective.
 
-    Each block of rows contributes a part of the penalty's gradient, proportional to its row count.
+    The blocks' results are summed, but the penalty must count only once. Each block of rows
+    therefore adds a fraction of the penalty's gradient, in proportion to its number of rows.
     """
 
     n_rows: int  # total over all blocks
-    # Sum of the pointwise hessians at the preconditioner's coefficients, shape (K,).
+    # The second derivative of the summed loss with respect to each intercept, shape (K,). It is
+    # evaluated at the coefficients `Preconditioner.theta`.
     intercept_hessian: Array
     # Cholesky factors of each column block's Hessian. Empty unless this process holds all the
     # column blocks.

@@ -1,9 +1,9 @@
 """Cross-validation folds, with queries that train or score all folds in a single pass.
 
 Every row belongs to exactly one fold, and each training set consists of all the other folds. One
-pass that sums each fold separately therefore gives the sums of every training set. The penalty is
-added afterwards, so the same pass serves the whole regularisation path. A second pass scores many
-models on their validation folds.
+pass sums the loss and its derivatives over each fold separately. Adding up folds then gives these
+sums for every training set. The penalty is added afterwards, so the same pass serves the whole
+regularisation path. A second pass scores many models on their validation folds.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def check_folds(name: str, cv: Any) -> None:
 class RunningFolds(NamedTuple):
     """Assigns a block's rows to folds by their position in the dataset or within their class."""
 
-    # Positions at which the folds start, for each of c classes, shape (c, n_folds + 1). If the
-    # folds are not stratified, c is 1 and the positions count all rows.
+    # The fold boundaries for each of c classes, shape (c, n_folds + 1). Among the rows of class i,
+    # fold k starts at position ``edges[i, k]``. Unstratified folds treat all rows as one class.
     edges: NDArray[Any]
     before: NDArray[np.intp]  # number of rows of each class in earlier blocks, shape (c,)
 
@@ -83,8 +83,8 @@ class RunningFolds(NamedTuple):
         return folds
 
 
-# The folds of a block's rows: either `RunningFolds`, which derives them from the row positions, or
-# an array with one fold index per row, taken from the user's splits.
+# The assignment of a block's rows to folds. A `RunningFolds` derives it from the row positions. An
+# array holds one fold index per row, taken from the user's splits.
 BlockFolds = RunningFolds | NDArray[np.intp]
 
 
@@ -184,8 +184,8 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
             f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
             f"have {counts[:10].tolist()} rows; use fewer folds"
         )
-    # As in scikit-learn, fold sizes follow from sorting the rows by class, with classes in order of
-    # first appearance, and dealing them out to the folds round-robin.
+    # Compute the fold sizes as scikit-learn does. It sorts the rows by class, with the classes in
+    # order of first appearance, and then assigns them to the folds round-robin.
     order = np.argsort(first, kind="stable")
     ends = np.append(0, np.cumsum(counts[order]))
     n_dealt = np.diff(-((np.arange(n_folds) - ends[:, None]) // n_folds), axis=0)
@@ -232,9 +232,10 @@ def fold_rows(fold: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDArray[np.
 
 @dataclass(frozen=True, slots=True)
 class FoldStatistics(SumRecord):
-    """The sums over each fold's rows, with None for an empty fold.
+    """The loss and its derivatives, summed separately over the rows of each fold.
 
-    `weight`, shape (n_folds,), holds the total training weight of each fold.
+    `folds` has one entry per fold, which is None if the fold is empty. `weight`, shape (n_folds,),
+    holds the total training weight of each fold.
     """
 
     folds: tuple[Statistics | None, ...]
@@ -323,7 +324,7 @@ class Metric:
         raise NotImplementedError
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Array:
-        """Compute the sums for each model, shape (m, n_sums)."""
+        """Sum the weighted per-row values for each of m models, giving shape (m, n_sums)."""
         from dask_dml._matrix.kernels.moments import column_moments
 
         weight = np.require(weight, np.float64, ["C"])
@@ -368,7 +369,10 @@ class NegativeBrierScore(Metric):
 
 
 def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> LossTerms:
-    """Evaluate the log loss for each row and model, flattened with the model varying fastest."""
+    """Evaluate the log loss for each row and model.
+
+    The results are flattened: all models for the first row, then all for the second, and so on.
+    """
     from dask_dml._loss.kernels import make_loss_evaluator
 
     n_models, n_outputs = raw_prediction.shape[1:]
@@ -441,8 +445,8 @@ class R2Score(Metric):
 class ScoredRows(SumRecord):
     """The raw predictions of the validation rows, in block order."""
 
-    # The columns are the fold, the encoded target, the sample weight, and then the raw predictions
-    # of each of that fold's models. The shape is (n, 3 + n_models * K).
+    # One row per sample, shape (n, 3 + n_models * K). The first three columns hold the sample's
+    # fold, encoded target and weight. The rest hold the K raw predictions of each model.
     table: Array
 
     def __add__(self, other: Self) -> Self:
@@ -475,9 +479,9 @@ class AreaUnderCurve(Metric):
 class ValidationRequest(EncodedQuery[Any]):
     """Query that scores each fold's models on that fold's validation rows.
 
-    The result holds the metric's sums, shape (n_folds, n_models, n_sums). If `metric` is an
-    `AreaUnderCurve`, or None because the caller computes the score itself, the result is a
-    `ScoredRows` instead. Folds that have no models in ``theta`` are skipped.
+    The result holds the metric's sums, shape (n_folds, n_models, n_sums). In two cases it holds the
+    raw predictions (`ScoredRows`) instead: if `metric` is an `AreaUnderCurve`, or if it is None
+    because the caller computes the score. Folds that have no models in ``theta`` are skipped.
     """
 
     metric: Metric | None
@@ -522,12 +526,12 @@ class ValidationRequest(EncodedQuery[Any]):
 
 @dataclass(frozen=True, slots=True)
 class LeaveOneOutRequest(EncodedQuery[Array]):
-    r"""Query for a metric's sums under leave-one-out cross-validation of ridge regression.
+    r"""Query that scores ridge regression models by leave-one-out cross-validation.
 
     No refitting is needed. Leaving out a row turns its residual r into :math:`r / (1 - h)`,
     where :math:`h = s x^T (X^T S X + \alpha I)^{-1} x` is its leverage (the PRESS statistic of
     Allen 1974; Golub, Heath & Wahba 1979). One eigendecomposition is reused for every
-    :math:`\alpha`. The sums have shape (1, n_models, n_sums).
+    :math:`\alpha`. The result holds the metric's sums, shape (1, n_models, n_sums).
     """
 
     metric: Metric
@@ -536,8 +540,8 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     inverse: Array  # eigenvalues of the inverse penalised Gram matrix, shape (n_models, p)
     coefficients: Array  # coefficients in the eigenbasis, shape (n_models, p)
     intercepts: Array  # intercepts for the centred features, shape (n_models,)
-    # The intercept's contribution to the leverage of a row with weight 1, or 0 if there is no
-    # intercept.
+    # The intercept adds this amount to the leverage of a row with weight 1. It is 0 if the model
+    # has no intercept.
     least_leverage: float
 
     what = _SCORING
@@ -554,7 +558,10 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     def predict_left_out(
         self, X: BlockMatrix, target: Array, weight: Array
     ) -> Iterator[tuple[slice, Array]]:
-        """Yield slices of m rows and their leave-one-out predictions, shape (m, n_models)."""
+        """Yield successive slices of rows, each with its leave-one-out predictions.
+
+        For a slice of m rows, the predictions have shape (m, n_models).
+        """
         start = 0
         with single_threaded_blas(), np.errstate(divide="ignore", over="ignore"):
             for design in design_blocks(X, X.shape[1], self.center):

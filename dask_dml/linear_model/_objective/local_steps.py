@@ -18,12 +18,15 @@ from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
 
 @dataclass(frozen=True, slots=True)
 class StepSums(SumRecord):
-    """A block's SGD results multiplied by its row count, so that sums give weighted averages."""
+    """The result of running SGD on one block, multiplied by the block's number of rows.
+
+    Adding up the results of all blocks and dividing by `n_rows` gives their weighted average.
+    """
 
     n_rows: int
-    state: Array  # shape (S, K, p + 1)
-    # Mean training loss, measured on each sample just before its step. If there is a validation
-    # set, this is the mean validation loss instead.
+    state: Array  # parameters and optimiser state, laid out as in `StepRequest.state`
+    # Each output's mean training loss, where a sample's loss is measured just before training on
+    # it. If there is a validation set, this is the mean validation loss instead.
     losses: Array  # shape (K,)
 
 
@@ -32,15 +35,15 @@ class StepRequest(EncodedQuery[StepSums]):
     """Query that makes every block take SGD steps on some of its rows."""
 
     rule: StepRule
-    # Weights of each output's negative and positive class, shape (K, 2).
+    # The class weights of K binary problems, shape (K, 2). Each row holds the weight of the
+    # negative class and the weight of the positive class.
     class_weight: Array
     seed: int
     is_shuffled: bool
-    validation_fraction: (
-        float  # fraction of the rows that are set aside to compute the validation loss
-    )
-    # The SGD state, shape (S, K, p + 1). `state[0]` holds the parameters, with one row per output
-    # and the intercept last. Up to three more entries follow, each only if `rule` needs it:
+    # Fraction of the rows that are set aside to compute the validation loss.
+    validation_fraction: float
+    # The SGD state for K outputs and p features, shape (S, K, p + 1). `state[0]` holds the
+    # parameters, with the intercept last. Up to three more arrays follow, each only if needed:
     # - the running sum of the parameters, for averaged SGD;
     # - the cumulative L1 penalty applied so far;
     # - the previous step, for momentum.
@@ -75,7 +78,7 @@ class StepRequest(EncodedQuery[StepSums]):
         return StepSums(n_rows, n_rows * state, n_rows * losses)
 
     def _order(self, n_rows: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the indices of the training rows, in visiting order, and the validation rows."""
+        """Return the indices of the training and validation rows, in the order SGD visits them."""
         rows = np.arange(self.first, n_rows, self.stride)
         validation = rows[:0]
         if self.validation_fraction:

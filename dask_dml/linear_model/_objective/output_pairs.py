@@ -1,4 +1,4 @@
-"""The Gram matrix of a model with several outputs, assembled from one per pair of outputs."""
+"""Assembly of a multi-output model's Gram matrix from one smaller matrix per pair of outputs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from dask_dml._utils.typing import Array
 def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
     """List the pairs of outputs that each need their own Gram matrix.
 
-    Uncoupled outputs give the pairs (k, k). Coupled outputs, as in the multinomial loss, give the
-    pairs (k, j) with j < k; `add_pair` explains why.
+    If the loss treats its outputs independently, these are the pairs (k, k). If it couples them, as
+    the multinomial loss does, they are the pairs (k, j) with j < k; `add_pair` explains why.
     """
     if not is_coupled:
         return [(k, k) for k in range(n_outputs)]
@@ -24,7 +24,10 @@ def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
 
 
 def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
-    """Yield each pair of outputs and the sample weights of its Gram matrix; see `add_pair`."""
+    """Yield ``(k, j, weights)`` for each pair of outputs that needs a Gram matrix.
+
+    `weights` holds each sample's weight in that Gram matrix; see `add_pair`.
+    """
     hessian, coupling = terms.hessian, terms.coupling
     if hessian is None:
         return
@@ -36,10 +39,12 @@ def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
 def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> None:
     """Add the Gram matrix of outputs k and j to the full Gram matrix, shape (K, q, K, q).
 
-    The hessian of coupled outputs is ``diag(d) - u u^T`` with ``d = u * sum(u)``, which equals the
-    sum of ``u_k u_j (e_k - e_j)(e_k - e_j)^T`` over all pairs. Summing by pairs avoids
-    cancellation, however confident the predictions are. It also makes the matrix exactly 0 in the
-    direction that shifts all outputs equally.
+    For a loss that couples its outputs, such as the multinomial, one sample's Hessian is
+    ``diag(d) - u u^T`` with ``d = u * sum(u)``. This equals the sum over all pairs (k, j) of
+    ``u_k u_j (e_k - e_j)(e_k - e_j)^T``, where e_k is the k-th unit vector.
+
+    Summing by pairs avoids cancellation, even for probabilities close to 0 or 1. It also gives
+    exactly zero curvature in the direction that adds the same amount to all outputs.
     """
     gram[k, :, k] += pair_gram
     if k != j:
@@ -51,7 +56,10 @@ def add_pair(gram: NDArray[Any], k: int, j: int, pair_gram: NDArray[Any]) -> Non
 def join_outputs(
     pair_grams: Mapping[tuple[int, int], Array], n_outputs: int, n_terms: int
 ) -> Array:
-    """Assemble the full Gram matrix from one matrix per pair of outputs, ordered by output."""
+    """Assemble the full Gram matrix, with entries grouped by output.
+
+    `pair_grams` holds one Gram matrix for each pair of outputs; see `output_pairs`.
+    """
     if n_outputs == 1:
         # With a single output, avoid another copy of a potentially large matrix.
         return np.ascontiguousarray(pair_grams[0, 0][:n_terms, :n_terms])

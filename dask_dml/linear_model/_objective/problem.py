@@ -33,7 +33,7 @@ class Evaluation:
 
     value: float
     gradient: Array  # shape (d,)
-    # The Hessian has shape (d, d), or is smaller if `Ask.terms` restricted it to some terms.
+    # The Hessian has shape (d, d). It is smaller if `Ask.terms` selected only some coefficients.
     hessian: Array | None
     # The gradient multiplied by the inverse of the preconditioner, if requested, shape (d,).
     preconditioned: Array | None = None
@@ -49,12 +49,13 @@ class Problem:
     loss: Loss
     penalty: ElasticNetPenalty
     multiplier: float  # factor applied to the summed loss, such as C in logistic regression
-    summary: DataSummary  # data summary of all blocks
+    summary: DataSummary  # statistics of the training data, such as feature means and variances
     fit_intercept: bool  # without an intercept, the features are not centred
-    # If True, all features get the same scale, so that the minimum-norm point corresponds to the
-    # minimum-norm coefficients. Even if False, a common scale is used for a smooth penalty with
-    # fewer samples than features. The gradients then stay in the row space of X, where the Hessian
-    # is much better conditioned.
+    # If True, all features are rescaled by the same factor. The minimum-norm solution for the
+    # rescaled features then also has minimum norm for the original ones.
+    # A common factor is also used if the penalty is smooth and there are fewer samples than
+    # features. The gradients then stay in the row space of X, where the Hessian is much better
+    # conditioned.
     isotropic: bool = False
     # Adds ``intercept_strength / 2 * intercept^2`` to the penalty. If this is non-zero, the
     # features are not centred.
@@ -70,10 +71,11 @@ class Problem:
         spread = self.summary.feature_moments.sum_of_squares()
         if self.fit_intercept:
             mean, variance = self.summary.mean, self.summary.variance
-            # Centring costs time, so it is only done if it improves accuracy (some feature's mean
-            # exceeds its standard deviation) or a minimum-norm solution requires it. The decision
-            # must not depend on the penalty on the coefficients, because the same sums over rows
-            # are reused for several penalties.
+            # Centring costs time, so it is done in two cases only:
+            # - some feature's mean exceeds its standard deviation, so centring improves accuracy;
+            # - a minimum-norm solution requires it.
+            # The decision must not depend on `penalty`, because cross-validation reuses the same
+            # gradient and Hessian of the loss for several penalties.
             needed = self.isotropic or is_wide or bool(np.any(mean**2 > variance))
             needed = needed and self.intercept_strength == 0.0
             center = mean if needed else center
@@ -96,7 +98,7 @@ class Problem:
 
     @property
     def n_coordinates(self) -> int:
-        """Length d of a point: K * q."""
+        """The total number d of parameters: K outputs times q coefficients per output."""
         return self.loss.n_outputs * self.n_terms
 
     @property
@@ -113,7 +115,7 @@ class Problem:
 
     @property
     def typical_hessian(self) -> float:
-        """See `Loss.typical_hessian`."""
+        """A typical second derivative of one sample's loss; see `Loss.typical_hessian`."""
         return self.loss.typical_hessian(self._target_mean)
 
     def _theta(self, point: Array) -> Array:
@@ -123,7 +125,7 @@ class Problem:
         return theta[:, :-1] if self.fit_intercept else theta
 
     def start(self) -> Array:
-        """Return the point of the best intercept-only model."""
+        """Return the solver's starting point, which is the best intercept-only model."""
         theta = np.zeros((self.loss.n_outputs, self.n_terms))
         if self.fit_intercept:
             with np.errstate(divide="ignore"):
@@ -132,7 +134,7 @@ class Problem:
         return (theta * self.scale).ravel()
 
     def point(self, coef: Array, intercept: Array) -> Array:
-        """Convert coefficients (K, p) and intercepts (K,) to a point."""
+        """Convert coefficients (K, p) and intercepts (K,) to the solver's flat, scaled vector."""
         theta = coef.copy()
         if self.fit_intercept:
             theta = np.column_stack([coef, intercept + (coef * self.center).sum(axis=1)])
@@ -141,9 +143,9 @@ class Problem:
     def remove_shifts(self, theta: Array) -> Array:
         """Subtract the mean over the K outputs from `theta`, shape (..., K, q).
 
-        This applies only to a shift-invariant loss, such as the multinomial. Such a shift leaves
-        the loss unchanged and minimises the L2 penalty. Coefficients with an L1 penalty are not
-        shifted.
+        This is done only for losses, such as the multinomial, that do not change when the same
+        amount is added to all outputs. Subtracting the mean then minimises the L2 penalty without
+        changing the loss. Coefficients with an L1 penalty are left as they are.
         """
         if not self.loss.shift_invariant:
             return theta
@@ -153,7 +155,7 @@ class Problem:
         return theta
 
     def coefficients(self, point: Array) -> tuple[Array, Array]:
-        """Convert a point to coefficients (K, p) and intercepts (K,) of the original features."""
+        """Convert the solver's vector to the original coefficients (K, p) and intercepts (K,)."""
         theta = self._theta(point)
         coef = self._penalised(theta).copy()
         if not self.fit_intercept:
@@ -192,7 +194,10 @@ class Problem:
     def evaluation(
         self, point: Array, statistics: Statistics, terms: NDArray[np.intp] | None = None
     ) -> Evaluation:
-        """Compute the objective at a point from the sums over all blocks; see `request`."""
+        """Compute the objective and its derivatives at `point`.
+
+        `statistics` is the result of the query built by `request`, summed over all blocks.
+        """
         theta = self._theta(point)
         coef = self._penalised(theta)
         value = self.multiplier * statistics.loss + self.penalty.value(coef)
@@ -207,7 +212,8 @@ class Problem:
             hessian = self._hessian(statistics.gram, terms)
         preconditioned = None
         if statistics.preconditioned is not None:
-            # Each output was preconditioned separately, which can introduce a common shift.
+            # Preconditioning each output separately can add the same offset to all outputs.
+            # `remove_shifts` removes that offset if it has no effect on the loss.
             preconditioned = (self.remove_shifts(statistics.preconditioned) * self.scale).ravel()
         return Evaluation(value, gradient.ravel(), hessian, preconditioned)
 
@@ -221,17 +227,20 @@ class Problem:
         hessian /= scale[:, None, None]
         hessian /= scale
         if self.loss.shift_invariant:
-            # Shifting all outputs equally does not change the loss, so the Hessian can be singular
-            # in that direction. Adding a curvature of 1 there is harmless: gradients have no
-            # component in that direction, so Newton steps have none either. Coefficients with an L1
-            # penalty are excluded, because their best shift need not be zero.
+            # Adding the same amount to all outputs does not change the loss, so the Hessian can be
+            # singular in that direction. Adding a curvature of 1 there is harmless: gradients have
+            # no component in that direction, so Newton steps have none either. Coefficients with an
+            # L1 penalty are excluded, because their optimum need not sum to zero over the outputs.
             free = indices[self._n_fixed :]
             hessian[:, free, :, free] += 1.0 / n_outputs
         return hessian.reshape((n_outputs * n_terms,) * 2)
 
     @property
     def _n_fixed(self) -> int:
-        """The number of leading terms that `remove_shifts` skips: p with an L1 penalty, else 0."""
+        """How many coefficients per output `remove_shifts` leaves unchanged.
+
+        With an L1 penalty these are the coefficients of all features. Otherwise there are none.
+        """
         return len(self.center) if self.penalty.absolute else 0
 
     @property
@@ -250,7 +259,7 @@ class Problem:
 
     @property
     def weights_below_zero(self) -> Array:
-        """The L1 weight of each coordinate when it is negative, shape (d,).
+        """The weight of each coordinate in the L1 penalty if its value is negative, shape (d,).
 
         The weight is inf for coefficients that are constrained to be non-negative.
         """
@@ -261,7 +270,10 @@ class Problem:
 
     @property
     def row_extent(self) -> Array:
-        """Upper bounds on ``abs(x - center) / scale`` over all rows, for each term, shape (q,)."""
+        """The largest absolute value that each feature can take after centring and scaling.
+
+        The shape is (q,), which includes an entry for the intercept's column of ones, if any.
+        """
         bound = np.maximum(self.summary.upper - self.center, self.center - self.summary.lower)
         if self.fit_intercept:
             bound = np.append(bound, 1.0)
@@ -269,9 +281,10 @@ class Problem:
 
     @property
     def implied_extent(self) -> Array:
-        """The magnitude of an unstored zero of sparse data after centring and scaling, shape (q,).
+        """The absolute value that a zero in sparse data takes after centring and scaling.
 
-        This is ``abs(center) / scale`` for the features of sparse data, and 0 otherwise.
+        This is ``abs(center) / scale`` for each feature, and 0 for the intercept and for dense
+        data. The shape is (q,).
         """
         implied = np.zeros(self.n_terms)
         if self.summary.longest_row:
@@ -291,7 +304,10 @@ class Problem:
 
     @property
     def smoothness(self) -> float:
-        """An upper bound on the Hessian's eigenvalues, from its trace; inf if it is unbounded."""
+        """An upper bound on the Hessian's eigenvalues, derived from its trace.
+
+        The bound is inf if the second derivative of the loss is unbounded.
+        """
         if not np.isfinite(self.loss.hessian_bound):
             return np.inf
         summary, scale = self.summary, self.scale
@@ -312,7 +328,10 @@ class Problem:
 
     @property
     def norm_weights(self) -> Array:
-        """Factors that convert coordinates to coefficients, with 0 for intercepts, shape (d,)."""
+        """Factors that convert the solver's scaled parameters to coefficients, shape (d,).
+
+        The factor is 0 for intercepts, so that they do not count towards the norm of a solution.
+        """
         weights = 1.0 / self.scale
         if self.fit_intercept:
             weights[-1] = 0.0
@@ -322,8 +341,8 @@ class Problem:
     def free_directions(self) -> Array:
         """An orthonormal basis of the directions that change only unpenalised intercepts.
 
-        There is one row of length d per direction. For a shift-invariant loss, the direction that
-        shifts all intercepts equally is omitted, because the objective is constant along it.
+        The result has one row of length d per direction. Some losses, such as the multinomial, do
+        not change if the same amount is added to all intercepts. That direction is then omitted.
         """
         n_outputs, n_terms = self.loss.n_outputs, self.n_terms
         if not self.fit_intercept or self.intercept_strength > 0.0:
@@ -336,7 +355,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class WidthProblem(Problem):
-    """A problem whose last coordinate is the width of its loss.
+    """An objective that also fits the scale ("width") of the Huber loss, as its last parameter.
 
     A loss ``width * h((z - y) / width)`` is jointly convex in the raw prediction z and the width.
     The derivatives with respect to the width come from an extra feature column that the loss

@@ -1,12 +1,12 @@
-"""Additional queries for linear models, and the pseudo-losses used for statistical inference.
+"""Queries for linear models: data summaries, per-block gradients and sums for standard errors.
 
-The data summary can include a random subsample of the rows, and the moments (means and scatter
-matrix) of the features and target. The moments determine the squared loss, its gradient and its
-Hessian at any coefficients, without another pass over the data.
+The first pass over the data (the data summary) can also draw a random subsample of the rows, and
+compute the moments (means and scatter matrix) of the features and target. From the moments, the
+squared loss, its gradient and its Hessian follow for any coefficients, without another pass.
 
-Per-block sums reveal blocks that disagree with the rest. A coordinate-wise trimmed mean (Yin et al.
-2018) discards the blocks with the lowest and highest values, so a few blocks with arbitrary values
-have only a limited effect on the result.
+Per-block gradients reveal blocks that disagree with the rest. A coordinate-wise trimmed mean (Yin
+et al. 2018) discards the blocks with the lowest and highest values, so a few blocks with arbitrary
+values have only a limited effect on the result.
 """
 
 from __future__ import annotations
@@ -43,15 +43,17 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics, block_statistics
 from dask_dml.linear_model._objective.request import Request
 
-# A block is centred on the mean of this many leading rows. Using the exact mean would take an extra
-# pass over the block.
+# `block_moments` centres a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
+# would take an extra pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
-# Fraction of the rows that the trimmed mean discards at each end.
+# The trimmed mean discards the lowest values and the highest values, this fraction of each.
+# Each block counts in proportion to its number of rows.
 _TRIM_FRACTION = 0.25
-# A block disagrees with the others if its gradient is more than this many times as far from the
-# trimmed mean as the median block's. In simulations with four or more equal blocks, false alarms
-# occurred in at most 3 of 2,000 fits with two coefficients, and in none with five coefficients.
+# Each block's gradient lies at some distance from the trimmed mean of all blocks. A block is
+# flagged if its distance exceeds this multiple of the median distance. In simulations with four or
+# more equal blocks, false alarms occurred in at most 3 of 2,000 fits with two coefficients, and in
+# none with five coefficients.
 _DISAGREEMENT_FACTOR = 10.0
 _MIN_BLOCKS = 4
 # Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
@@ -88,11 +90,11 @@ class JointMoments(Moments):
         return replace(self, mean=self.mean[kept], scatter=scatter, n_targets=1)
 
     def statistics(self, request: Request) -> Statistics:
-        """Evaluate a squared-loss request on all rows from the moments, without reading any data.
+        """Compute the squared loss and its derivatives from the moments, without reading any data.
 
         The moments must have a single target. The absolute error of the loss is about 1e-16 times
-        the sum of squares of the target and the predictions, so precision is lost when the
-        residuals are much smaller than both.
+        the sum of squares of the target and the predictions. Precision is therefore lost when the
+        residuals are much smaller than the target and the predictions.
         """
         n_columns, n_terms = len(request.center), request.theta.shape[1]
         coef, constant = request.theta[0, :n_columns], request.theta[0, n_columns:].sum()
@@ -115,7 +117,7 @@ class JointMoments(Moments):
 def block_moments(
     X: BlockMatrix, target: NDArray[np.generic], weight: Array | None
 ) -> JointMoments:
-    """Compute the moments of one block.
+    """Compute the means and the scatter matrix of one block's features and targets.
 
     The target has shape (n,) or (n, T).
     """
@@ -129,8 +131,8 @@ def block_moments(
         first = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
     if not len(first):
         return JointMoments(0.0, np.zeros(size), np.zeros((size, size)), len(values), n_targets)
-    # With zero coefficients and a target of -1, every residual is 1, so the gradient equals the
-    # column sums.
+    # Reuse the squared-loss kernel to sum the columns. With zero coefficients and a target of -1,
+    # every residual is 1, so the gradient equals the column sums.
     ones = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), 1)
     center = block_statistics(ones, X[first], -np.ones(len(first)), None).gradient[0] / len(first)
     shifts = np.array([math.fsum(each[first]) / len(first) for each in targets])
@@ -155,7 +157,7 @@ def block_moments(
 
 @dataclass(frozen=True)
 class LinearDataSummary(DataSummary):
-    """A data summary with an optional subsample of the rows and optional moments."""
+    """A `DataSummary` that can also hold a random subsample and the data's second moments."""
 
     sample: tuple[RawBlock, ...] = ()  # rows drawn from each block, in block order
     moments: JointMoments | None = None  # moments of the features and target, for least squares
@@ -208,7 +210,10 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         return summary
 
     def finish(self, total: DataSummary) -> LinearDataSummary:
-        """Convert to a `LinearDataSummary`, since column-split data yields a plain summary."""
+        """Convert `total` to a `LinearDataSummary`.
+
+        This is needed because data that is split by columns produces only the base `DataSummary`.
+        """
         return LinearDataSummary(*values_of(total))
 
 
@@ -217,7 +222,10 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
 @dataclass(frozen=True, slots=True)
 class PerBlockSums(SumRecord):
-    """The separate sums of several blocks, in block order, and the worker that computed each."""
+    """The loss and its derivatives for each block separately, in block order.
+
+    ``workers[i]`` is the worker that computed ``blocks[i]``.
+    """
 
     blocks: tuple[Statistics, ...]
     workers: tuple[str, ...]
@@ -234,7 +242,7 @@ class PerBlockSums(SumRecord):
 
 @dataclass(frozen=True, slots=True)
 class PerBlockQuery(EncodedQuery[PerBlockSums]):
-    """Query that returns each block's sums separately, with the worker that computed them."""
+    """Query for the loss and derivatives of each block separately, and the worker of each block."""
 
     request: Request
 
@@ -301,7 +309,10 @@ def detect_disagreeing_blocks(sums: PerBlockSums, scale: Array) -> NDArray[np.in
 
 
 def add_trimmed(sums: PerBlockSums, disagreeing: NDArray[np.intp], scale: Array) -> Statistics:
-    """Estimate the sum over all blocks from trimmed means of the blocks' per-row averages.
+    """Estimate the total loss and derivatives in a way that is robust to a few faulty blocks.
+
+    Each block's sums are divided by its number of rows. The trimmed mean of these averages is then
+    multiplied by the total number of rows.
 
     The blocks listed in `disagreeing` are excluded entirely; see `detect_disagreeing_blocks`.
 
@@ -348,15 +359,15 @@ def add_trimmed(sums: PerBlockSums, disagreeing: NDArray[np.intp], scale: Array)
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """The sums over all rows that are needed for inference on an unpenalised model."""
+    """Sums over all rows, from which an unpenalised model's standard errors are computed."""
 
     loss: Loss
     weight: float  # sum of the sample weights, used as the number of observations
     # Coefficients of the centred features, followed by the intercept if there is one, shape (K, q).
     theta: Array
     center: Array  # shape (p,)
-    # The Fisher information: the expected Hessian of the summed loss, ordered by output. The shape
-    # is (K * q, K * q).
+    # The Fisher information, which is the expected Hessian of the summed loss. Its entries are
+    # grouped by output, and its shape is (K * q, K * q).
     information: Array
     # Summed loss of this model and of the null model, which has no features.
     loss_sum: float
@@ -373,9 +384,9 @@ class Likelihood:
 class ExpectedHessian(Loss):
     """Wraps a loss and replaces its hessian with the expected hessian, as in Fisher scoring.
 
-    The gradient is not needed, because it sums to zero at the optimum. For the gamma and Tweedie
-    losses, `LossTerms.gradient` instead holds the squared Pearson residuals, from which the
-    dispersion is estimated.
+    Standard errors do not need the gradient, so that field is reused. For the gamma and Tweedie
+    losses, `LossTerms.gradient` holds the squared Pearson residuals, from which the dispersion is
+    estimated.
     """
 
     loss: Loss
@@ -396,7 +407,10 @@ class ExpectedHessian(Loss):
 
 @dataclass(frozen=True, slots=True)
 class LikelihoodConstant(Loss):
-    """Wraps a loss and returns the log-likelihood's constant term in place of the gradient."""
+    """Wraps a loss to sum the part of the log-likelihood that does not depend on the model.
+
+    Each row's contribution to that part is returned in `LossTerms.gradient`.
+    """
 
     loss: Loss
 

@@ -22,23 +22,23 @@ GramDtype = type[np.float64] | type[np.float32]
 class Ask(NamedTuple):
     """The next evaluation that a solver needs."""
 
-    point: Array  # shape (d,)
+    point: Array  # all parameters as one flat, scaled vector, shape (d,); see `Problem`
     order: int  # 1 for the value and gradient, 2 to include the Hessian
     share: float = 1.0  # fraction of the rows to evaluate, drawn at random
     gram_fraction: float = 1.0  # fraction of the evaluated rows used to estimate the Hessian
-    # Sorted indices of the terms (coefficients) to compute the Hessian for, or None for all terms.
-    # The point must be zero in every other term.
+    # Sorted indices of the coefficients to compute the Hessian for, or None for all of them. All
+    # other coefficients must be zero in `point`.
     terms: NDArray[np.intp] | None = None
     # Precision used to compute the Hessian. float32 is enough for a preconditioner.
     gram_dtype: GramDtype = np.float64
-    # If given, the point at which to form the block-diagonal `Preconditioner`, shape (d,). The
-    # evaluation then includes the preconditioned gradient.
+    # If given, the evaluation also includes the preconditioned gradient. The block-diagonal
+    # `Preconditioner` is built from the Hessian at this point, which has shape (d,).
     preconditioner_point: Array | None = None
     draw: int = 0  # seed offset for subsampling; the same value selects the same rows
 
     @property
     def is_whole_hessian(self) -> bool:
-        """Whether this asks for the exact Hessian over all rows and all terms."""
+        """Whether this asks for the exact Hessian, over all rows and for all coefficients."""
         is_exact = self.share * self.gram_fraction == 1.0 and self.gram_dtype == np.float64
         return self.order == 2 and is_exact and self.terms is None
 
@@ -65,7 +65,8 @@ class Preconditioner:
     the objective with respect to that output's coefficients for those columns.
     """
 
-    theta: Array  # coefficients at which the Hessian is evaluated, as in `Request`, shape (K, q)
+    # The coefficients at which the Hessian is evaluated, laid out as in `Request.theta`.
+    theta: Array
     multiplier: float  # factor applied to the summed loss
     strength: Array  # second derivatives of the penalty, shape (q,)
 
@@ -80,18 +81,19 @@ class Request(EncodedQuery[Statistics]):
     """Query for the loss and its derivatives at one point, summed over each block's rows."""
 
     loss: Loss
-    # One row per output, shape (K, q). A row holds the coefficients of the centred features, then
-    # the intercept if there is one, then a placeholder 0 if `loss.has_width`.
+    # The parameters, with one row per output, shape (K, q). A row holds the coefficients of the
+    # centred features, then the intercept if there is one. If the loss fits a scale parameter
+    # (`loss.has_width`), the row ends with a 0 as a placeholder for that parameter.
     theta: Array
     center: Array  # subtracted from the features, shape (p,)
     # See `Ask` for `order`, `share` and `gram_fraction`. Sums over a subsample are scaled up to
-    # estimate the sums over all rows. To bound the full Gram matrix from below, multiply the
-    # estimate by `_matrix.sampling.lower_bound_factor`.
+    # estimate the sums over all rows. Multiplying such an estimate of the Gram matrix by
+    # `_matrix.sampling.lower_bound_factor` gives a lower bound on the exact Gram matrix.
     order: int
     share: float = 1.0
     gram_fraction: float = 1.0
-    # Sorted indices of the features to include in the Gram matrix in addition to the intercept, or
-    # None for all. The coefficients of all other features must be zero.
+    # Sorted indices of the features to include in the Gram matrix, or None for all. The intercept
+    # is always included. The coefficients of all other features must be zero.
     columns: NDArray[np.intp] | None = None
     gram_dtype: GramDtype = np.float64
     # If given, also return the preconditioned gradient.

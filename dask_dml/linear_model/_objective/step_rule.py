@@ -39,15 +39,19 @@ SCHEDULES = {
 class StepRule(NamedTuple):
     """The loss, penalty and learning rate settings that are passed to the SGD kernel."""
 
-    loss: int  # a loss kind from `LOSSES`
-    width: float  # raw prediction or residual at which the piecewise loss changes form
+    loss: int  # integer code of the loss; see `LOSSES`
+    # The threshold at which a piecewise loss changes form, such as the margin of the hinge loss or
+    # the epsilon of the Huber loss.
+    width: float
     is_classifier: bool  # whether the targets are class indices
     alpha: float
     strength: float  # strength of the L2 penalty, as in `ElasticNetPenalty`
     absolute: float  # strength of the L1 penalty
-    schedule: int  # one of `SCHEDULES`
+    schedule: int  # integer code of the learning rate schedule; see `SCHEDULES`
     eta: float  # initial learning rate
-    safe_eta: float  # cap on the learning rate when it is raised to compensate for parallel blocks
+    # When blocks train in parallel, the kernel raises the learning rate so that they make as much
+    # progress as sequential SGD. It never raises the rate above this value.
+    safe_eta: float
     curvature: float  # estimated curvature of the objective
     power: float  # exponent of the "invscaling" schedule
     momentum: float
@@ -68,7 +72,7 @@ class StepRule(NamedTuple):
         return np.asarray(state[1] / n_averaged if is_averaged else state[0])
 
     def loss_at_zero(self, size: float) -> float:
-        """Compute the loss of a raw prediction of 0 for a target whose absolute value is `size`."""
+        """Compute the loss of predicting 0 when the target's absolute value is `size`."""
         excess = max(size - self.width, 0.0)
         losses = {
             LOG: math.log(2.0),

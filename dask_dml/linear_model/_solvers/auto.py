@@ -1,4 +1,8 @@
-"""Solver selection: `choose_solver` for row blocks, `choose_for_grid` if columns are split too."""
+"""Selection of the solver for a linear model.
+
+`choose_solver` handles data that is split by rows only. `choose_for_grid` handles data that is
+split by columns too.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +43,12 @@ class SolverChainState(SolverState, Generic[A, B]):
 
 @dataclass(frozen=True)
 class SolverChain(Generic[A, B]):
-    """Runs `first`, then warm-starts `second` from its result unless the gap is already certified.
+    """Runs the solver `first`, and then the solver `second`, starting from the first one's result.
 
-    For example, a single Hessian at the result of a first-order method certifies its gap, and the
-    Newton step from that Hessian improves the result at no extra cost.
+    `second` is skipped if `first` has already proven that its optimality gap is below `tol`.
+
+    A typical chain is a first-order method followed by Newton's method. A single Hessian is then
+    enough to bound the gap, and its Newton step improves the result at no extra cost.
     """
 
     first: Minimiser[A]
@@ -92,13 +98,13 @@ class SolverChain(Generic[A, B]):
         )
 
 
-# Newton's method is faster than L-BFGS up to this many coordinates. The limit is lower for
+# Newton's method is faster than L-BFGS for up to this many coefficients. The limit is lower for
 # multiclass problems, as the cost of a Hessian grows with both features and classes.
 _NEWTON_COORDINATES = 1200
 _NEWTON_COORDINATES_CLASSES = 300
-WIDE = 150  # from this many coordinates up, a full Hessian costs more than several gradients
-# Subsampled Hessians are used up to this many coordinates, provided that the data have at least
-# `_ROWS_PER_COORDINATE` rows per coordinate.
+WIDE = 150  # with at least this many coefficients, a full Hessian costs more than several gradients
+# Subsampled Hessians are used for up to this many coefficients, provided that the data have at
+# least `_ROWS_PER_COORDINATE` rows per coefficient.
 _HESSIAN_COORDINATES = 2000
 _ROWS_PER_COORDINATE = 20
 # A subsampled Hessian is inaccurate for a *rare* feature, which meets two conditions:
@@ -108,24 +114,25 @@ _ROWS_PER_COORDINATE = 20
 _MIN_NONZERO_ROWS = 3.0
 _LOSS_TO_PENALTY_RATIO = 30.0
 _MAX_RARE_FEATURES = 10
-# With rare features, Newton's method is faster than L-BFGS up to this many coordinates.
+# If there are too many rare features for subsampled Hessians, Newton's method with full Hessians is
+# used for up to this many coefficients. Below this limit it is faster than L-BFGS.
 _RARE_COORDINATES = 3000
 # If sparse or categorical rows store at most this many values, a full Hessian costs only a few
 # gradients. The Hessian is then computed on all rows in every round.
 _FEW_VALUES = 60
-# With d coordinates, a subsample is solved first only if a full Hessian takes at least
-# ``_HESSIAN_TO_CHOLESKY_RATIO * d**3`` multiplications. Otherwise, factorising the subsample's
-# Hessians would take longer than the rounds that the warm start saves.
+# Newton's method can be warm-started by first fitting a subsample. With d coefficients, this is
+# done only if a full Hessian takes at least ``_HESSIAN_TO_CHOLESKY_RATIO * d**3`` multiplications.
+# Otherwise, factorising the subsample's Hessians would take more time than the warm start saves.
 _HESSIAN_TO_CHOLESKY_RATIO = 0.25
-# Limit on how much one coefficient's step may change a score. A change of 4 takes a probability
-# from 2 % to 50 %.
+# In one Newton step, the update of a single coefficient may change a raw prediction by at most this
+# much. A change of 4 in the log-odds takes a probability from 2 % to 50 %.
 _MAX_SCORE_CHANGE = 4.0
 # Data with fewer values than this are not subsampled, because a full pass over them takes less time
 # than the overhead of a round.
 _LARGE = 4_000_000
-# A block-diagonal preconditioner gains nothing if column blocks have at most `_NARROW_BLOCK`
-# columns. If a block's Hessian has more than `_BLOCK_ENTRIES` entries, it costs more than the
-# rounds that it saves.
+# A block-diagonal preconditioner is not used in two cases:
+# - every column block has at most `_NARROW_BLOCK` columns, so preconditioning gains nothing;
+# - a block's Hessian has more than `_BLOCK_ENTRIES` entries, so it costs more time than it saves.
 _NARROW_BLOCK = 4
 _BLOCK_ENTRIES = 4_000_000
 # Up to this condition number, plain L-BFGS needs about as many passes as it does with a subsampled
@@ -134,19 +141,21 @@ _WELL_CONDITIONED = 4.0
 # Features that are nonzero in less than this fraction of the rows are often one-hot encoded
 # categories. Such features are nearly collinear as a group, which a subsample does not reveal.
 _DENSE_FRACTION = 0.01
-# Certifying a result from gradients alone takes this many passes, plus one per unpenalised
-# intercept.
+# Bounding the optimality gap without a Hessian takes this many gradient passes over the data, plus
+# one per unpenalised intercept.
 _CERTIFYING_PASSES = 5
-# With d coordinates, forming the Hessians, factorising them and computing their eigenvalues takes
+# With d coefficients, forming the Hessians, factorising them and computing their eigenvalues takes
 # about as long as a pass over ``_EIGENVALUE_COST * d**2`` rows. The cost estimates were calibrated
 # on the benchmarks `wide-independent` and `multinomial-independent`.
 _EIGENVALUE_COST = 2.0
-# A bound on the gap from gradients alone is loose. If no Hessian will certify the result, a
-# first-order method therefore runs with `tol` multiplied by a factor in this range.
+# Without a Hessian, the bound on the optimality gap is loose. For that bound to fall below `tol`, a
+# first-order method must run with a tighter tolerance: `tol` times a factor in this range.
 _MAX_TOL_FACTOR, _MIN_TOL_FACTOR = 1e-3, 1e-7
 # The default `max_iter` suits Newton's method. L-BFGS needs more iterations, but each is cheaper.
 _DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
-_SAFETY_FACTOR = 0.1  # safety factor on a first-order method's own estimate of the gap
+# A first-order method may underestimate its optimality gap, so its tolerance is also multiplied by
+# this factor.
+_SAFETY_FACTOR = 0.1
 
 
 class Choice(NamedTuple):
@@ -163,8 +172,8 @@ def choose_solver(
 
     - ``name``: one of "auto", "newton", "block-newton", "lbfgs", "gd", "sgd".
     - ``tol``, ``max_iter``: see `Goal`.
-    - ``local_fraction``: fraction of the rows that the data summary brought to this process as a
-      subsample; 0 if there is none.
+    - ``local_fraction``: the fraction of the rows that were copied to this process as a subsample
+      during the first pass over the data, or 0 if there is no such subsample.
     """
     goal = Goal.from_problem(problem, tol, max_iter)
     if not problem.penalty.is_smooth:
@@ -221,7 +230,7 @@ def choose_around_async(
     Returns two solvers:
 
     - one that computes a warm start on a subsample, or None for small data;
-    - one that refines the result of asynchronous training and certifies its gap.
+    - one that refines the result of asynchronous training and bounds its optimality gap.
 
     See `choose_solver` for the parameters.
     """
@@ -258,8 +267,8 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
         return Choice(Newton(goal), why)
     if local_fraction or has_rows:
         by_hessians = SolverChain(sampled, Newton(goal), goal.tol)
-        # The gap can be certified from the Hessian's eigenvalues or from a few more gradient
-        # passes. `is_slow` means that the eigenvalues would take longer.
+        # There are two ways to bound the optimality gap: from the Hessian's eigenvalues, or from a
+        # few more gradient passes. `is_slow` means that the eigenvalues would take longer.
         n_passes = _CERTIFYING_PASSES + len(problem.free_directions)
         is_slow = _EIGENVALUE_COST * d**2 > n_passes * n_rows
         is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
@@ -280,7 +289,7 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
 
 
 def has_short_rows(problem: Problem) -> bool:
-    """Whether rows store so few values that a full Hessian costs only a few gradients."""
+    """Whether the rows are so sparse that a full Hessian costs only as much as a few gradients."""
     d = problem.n_coordinates
     is_few = problem.max_values_per_row * problem.loss.n_outputs <= _FEW_VALUES
     has_rows = d <= min(_RARE_COORDINATES, problem.summary.n_rows / _ROWS_PER_COORDINATE)
@@ -301,9 +310,13 @@ def _on_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choic
 
 
 def _on_sample(problem: Problem, goal: Goal, fraction: float) -> SampleNewton:
-    """Build a solver for a subsample, with the subsample's statistical error setting `tol`."""
+    """Build a Newton solver that fits a subsample of the rows.
+
+    Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
+    """
     steepness = problem.multiplier * problem.typical_hessian
-    # Give each penalised coordinate at least as much ridge penalty as the curvature of one row.
+    # Strengthen the L2 penalty where needed, so that it gives each penalised coefficient at least
+    # as much curvature as the loss of a single row can.
     least = np.tile(steepness * problem.row_extent**2, problem.loss.n_outputs)
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, least), 0.0)
     tol = max(0.1 * problem.n_coordinates / (fraction * problem.summary.n_rows), goal.tol)
@@ -349,9 +362,10 @@ def _make_first_order(name: str, problem: Problem, goal: Goal) -> Any:
 
 
 def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
-    """Chain a first-order method with a stage that certifies its gap.
+    """Build a first-order method, followed by a second stage that bounds its optimality gap.
 
-    That stage is Newton's method, unless Hessians are expensive and gradients alone suffice.
+    The second stage is normally Newton's method. It uses only gradients if Hessians are expensive
+    and the penalty is strong enough to bound the gap without them.
     """
     if problem.n_coordinates <= WIDE or not _is_certified_by_penalty(problem, goal):
         return SolverChain(_make_first_order(name, problem, goal), Newton(goal), goal.tol)
@@ -359,7 +373,10 @@ def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
 
 
 def _certified_by_gradients(solver: Any, problem: Problem) -> Minimiser[Any]:
-    """Tighten a first-order method's tolerance until gradients alone can certify its result."""
+    """Adapt a first-order method so that its optimality gap can be bounded without a Hessian.
+
+    Such a bound is loose, so the method's tolerance is tightened to compensate.
+    """
     goal = solver.goal
     tol_factor = np.clip(
         _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal),
@@ -371,23 +388,27 @@ def _certified_by_gradients(solver: Any, problem: Problem) -> Minimiser[Any]:
 
 
 def _stopping_early(goal: Goal) -> Goal:
-    """Return a goal that stops a first-order method as soon as the penalty certifies the gap."""
+    """Return a copy of `goal` that lets a first-order method stop early.
+
+    The method stops once the strong convexity of the L2 penalty proves that its relative optimality
+    gap is below half of `goal.tol`.
+    """
     return replace(goal, tol_by_penalty=0.5 * goal.tol)
 
 
 def _relative_penalty_curvature(problem: Problem, goal: Goal) -> float:
     """Return the smallest curvature of the penalty, as a fraction of the objective's curvature.
 
-    The smaller it is, the looser the bound on the gap that follows from strong convexity.
+    The smaller this fraction, the looser the strong-convexity bound on the optimality gap.
     """
     fraction = goal.convexity[goal.convexity > 0.0].min(initial=1.0)
-    # With fewer rows than terms, the loss has curvature in only `n_rows` directions. Each of these
-    # is about ``n_terms / n_rows`` times as curved, so the penalty is weaker in comparison.
+    # With fewer rows than coefficients, the loss has curvature in only `n_rows` directions. Each of
+    # these is about ``n_terms / n_rows`` times as curved, so the penalty is weaker in comparison.
     return float(fraction * min(problem.summary.n_rows / problem.n_terms, 1.0))
 
 
 def _is_certified_by_penalty(problem: Problem, goal: Goal) -> bool:
-    """Whether the penalty is strong enough for gradients alone to certify the gap."""
+    """Whether the L2 penalty is strong enough to bound the optimality gap without a Hessian."""
     is_near = _SAFETY_FACTOR * _relative_penalty_curvature(problem, goal) >= _MIN_TOL_FACTOR
     return is_near and _is_fully_penalised(problem, goal)
 
@@ -399,7 +420,11 @@ def _is_fully_penalised(problem: Problem, goal: Goal) -> bool:
 
 
 def _with_certificate(solver: Minimiser[Any], problem: Problem, goal: Goal) -> Minimiser[Any]:
-    """Append a `GapCertificate` to a solver if the intercepts, and only they, are unpenalised."""
+    """Follow `solver` with a `GapCertificate`, which bounds the optimality gap from gradients.
+
+    This is done only if the intercepts are unpenalised and all other coefficients are penalised.
+    Otherwise `solver` is returned unchanged.
+    """
     free = problem.free_directions
     if not len(free) or not _is_fully_penalised(problem, goal):
         return solver

@@ -1,10 +1,11 @@
 """Newton's method for all penalties and folds of a cross-validation at once.
 
 There is one model per penalty and training set. A round evaluates the loss and its derivatives on
-each fold at a few *shared points*. Any model can take a Newton step from such a point, by adding up
-the sums of its training folds and its own penalty. With an L1 penalty, this is a proximal Newton
-step. Further points are evaluated only for models whose estimated gap is still too large. A final
-round scores the models on their validation folds.
+each fold, at a few coefficient vectors that all models share (the *shared points*). Any model can
+take a Newton step from a shared point: it adds up the derivatives of its training folds, and adds
+those of its own penalty. With an L1 penalty, this is a proximal Newton step. Further points are
+evaluated only for models whose estimated optimality gap is still too large. A final round scores
+the models on their validation folds.
 """
 
 from __future__ import annotations
@@ -46,9 +47,10 @@ class TrainingSet(NamedTuple):
     """The folds of one training split, and the problems to solve on them."""
 
     folds: tuple[int, ...]
-    problems: Sequence[Problem]  # one per penalty, all with the same loss and centring
-    # Set if the features were standardised on this training split alone, shape (q,). The penalty
-    # then applies to ``theta * scale``, where `theta` holds the coefficients of centred features.
+    # One objective per penalty. All must have the same loss and centre the features alike.
+    problems: Sequence[Problem]
+    # If the features are to be standardised on this training set alone, these are their standard
+    # deviations in it, shape (q,). The penalty then applies to the coefficients times `scale`.
     scale: Array | None = None
 
 
@@ -67,22 +69,26 @@ class _Step(NamedTuple):
 class JointState:
     """The state of m models. Every array except `gram` has a first axis of length m."""
 
-    theta: Array  # best evaluated points, as coefficients of centred features, shape (m, K, q)
-    direction: Array  # Newton directions from `theta`
-    step: Array  # step sizes along these directions
-    value: Array  # objective values at `theta`; inf before the first round
-    decrease: Array  # predicted decreases of the next steps
-    left: Array  # estimated relative gaps after these steps; nan if a step is too long to tell
+    # Each model's best evaluated coefficients so far, for the centred features, shape (m, K, q).
+    theta: Array
+    direction: Array  # each model's Newton direction from `theta`
+    step: Array  # each model's step size along `direction`
+    value: Array  # each model's objective at `theta`; inf before the first round
+    decrease: Array  # how much each model's next step is predicted to lower its objective
+    # Each model's estimated relative optimality gap after its next step. It is nan if the step is
+    # too long for a reliable estimate.
+    left: Array
     is_settled: NDArray[np.bool_]  # whether the model has converged up to rounding
-    # Whether the shared points did not improve the model, so its own `trial` must be evaluated.
+    # True for a model that did not improve at any of the points evaluated for other models. The
+    # next round must then evaluate this model's own `trial` point.
     is_alone: NDArray[np.bool_]
-    # Hessian of the total loss at a nearby point, shape (K * q, K * q). Distances between points
-    # are measured in its norm.
+    # The Hessian of the loss over all rows, at one of the latest evaluated points. It defines the
+    # norm in which distances between coefficient vectors are measured. Shape (K * q, K * q).
     gram: Array
     n_iter: NDArray[np.intp]
 
     def update_model(self, number: int, theta: Array, step: _Step) -> None:
-        """Move one model to a point, in place, and record its next step from there."""
+        """Set the coefficients of model `number` to `theta`, in place, and store its next step."""
         self.theta[number], self.is_alone[number] = theta, False
         for name, value in step._asdict().items():
             getattr(self, name)[number] = value
@@ -90,7 +96,10 @@ class JointState:
 
     @property
     def trial(self) -> Array:
-        """Each model's point after its next step, shape (m, K, q); final for a solved model."""
+        """Each model's coefficients after its next step, shape (m, K, q).
+
+        For a model that has converged, these are its final coefficients.
+        """
         return np.asarray(self.theta + self.step[:, None, None] * self.direction)
 
     def get_unsolved_mask(self, tol: float, max_iter: float = np.inf) -> NDArray[np.bool_]:
@@ -125,21 +134,22 @@ class JointNewton(Solver[GridState]):
     fold k. By default, training set k consists of all other folds.
 
     The last training set contains all rows and is not scored. Its solutions lie close to those of
-    all other training sets, so they are good points for the other models to step from.
+    all other training sets, so they are good starting points for the other models' Newton steps.
 
     ``n_folds=1`` means leave-one-out cross-validation of the models fitted on all rows. Only least
     squares supports it.
 
-    The history records the objective on all rows for the penalty in the middle of `problems`. The
-    last round records the objective for the best penalty instead.
+    The training history records one objective value per round. This is the objective on all rows,
+    for the middle entry of `problems`, or for the best penalty in the last round.
     """
 
-    problems: Sequence[Problem]  # one per penalty, all with the same loss, rows and centring
+    # One objective per penalty. All must have the same loss and rows, and centre features alike.
+    problems: Sequence[Problem]
     n_folds: int
     encoder: FoldEncoder
     first: Array  # initial coefficients, shape (K, q)
     metric: Metric
-    tol: float  # tolerance on the relative gap of the scored models
+    tol: float  # tolerance on the relative optimality gap of the models that are scored
     max_iter: int  # maximum number of steps per model
     own_sets: Sequence[TrainingSet] = ()
 
@@ -168,7 +178,7 @@ class JointNewton(Solver[GridState]):
         return self.models[:, : max(self.models.shape[1] - 1, 1)].T
 
     def best_point(self, state: GridState) -> Array:
-        """Return the current solution on all rows for the best penalty, in solver coordinates."""
+        """Return the model fitted on all rows with the best penalty, as a flat, scaled vector."""
         theta = state.joint.trial[self.whole[state.best]]
         return np.asarray((theta * self.problems[state.best].scale).ravel())
 
@@ -192,7 +202,10 @@ class JointNewton(Solver[GridState]):
         return (self.encoder,)
 
     def ask(self, state: GridState) -> Query[Any]:
-        """Ask for the sums at a few shared points, or for the scores once all models are done."""
+        """Ask for each fold's loss, gradient and Hessian at a few coefficient vectors.
+
+        Once no model needs another step, ask for the validation scores instead.
+        """
         joint, scored = state.joint, np.sort(self.scored.ravel())
         unsolved = scored[joint.get_unsolved_mask(self.tol, self.max_iter)[scored]]
         first = self.problems[0]
@@ -230,7 +243,7 @@ class JointNewton(Solver[GridState]):
 
         @cache
         def training(point: int, rows: int) -> Statistics:
-            """Return the sums of one training set at one of the points."""
+            """Return the loss and derivatives of training set number `rows` at one point."""
             return fold_sums.answers[point].add_folds(self.training_sets[rows].folds)
 
         n_sets = self.models.shape[1]
@@ -249,8 +262,8 @@ class JointNewton(Solver[GridState]):
             if np.isfinite(values[best]):
                 sums = training(best, rows)
                 step = self._step(problem, own[best], trial[number], sums, fraction, scale)
-            # Accept the point if its objective is lower, or if the Newton step from it leaves a
-            # smaller estimated gap. Near the optimum, that gap matters more than the objective.
+            # Accept the point if its objective is lower, or if a Newton step from it is estimated
+            # to end closer to the optimum. Near the optimum, the second test is the better guide.
             is_lower = step is not None and step.value < state.value[number]
             if step is not None and (is_lower or step.left < state.left[number]):
                 new.update_model(number, own[best], step)
@@ -264,13 +277,13 @@ class JointNewton(Solver[GridState]):
         return replace(new, gram=np.asarray(training(0, n_sets - 1).gram))
 
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
-        """Build the request for closed-form leave-one-out scores from each penalty's solution."""
+        """Build the query that computes every penalty's leave-one-out score in closed form."""
         first, theta, gram = self.problems[0], state.trial[:, 0], state.gram
         center, least, intercepts = first.center, 0.0, np.zeros(len(theta))
         coef = theta
         if first.fit_intercept:
-            # The intercept decouples from the coefficients only if the feature means are exactly
-            # zero, so subtract the mean that remains after the first centring.
+            # The closed form treats the intercept separately, which requires feature means of
+            # exactly zero. So subtract any mean that remains after centring by `first.center`.
             total = gram[-1, -1]
             shift = gram[:-1, -1] / total
             gram = gram[:-1, :-1] - total * np.outer(shift, shift)
@@ -292,7 +305,7 @@ class JointNewton(Solver[GridState]):
         fraction: float,
         scale: Array | None,
     ) -> _Step:
-        """Compute a model's Newton step from a point, and estimate the gap after it.
+        """Compute a model's Newton step from `theta`, and estimate the optimality gap after it.
 
         `near` is an initial guess of the point after the step. See `TrainingSet` for `scale`.
         """
@@ -329,13 +342,15 @@ class JointNewton(Solver[GridState]):
         return np.asarray(squares / summary.weight)
 
     def _score_change2(self, decrement2: Any, gram: Array) -> Any:
-        """Estimate the squared change in scores for a step with this squared Newton decrement.
+        """Estimate the squared change in the raw predictions that a Newton step causes.
+
+        `decrement2` is the step's squared Newton decrement, ``lambda^2``.
 
         The loss's third derivative is at most its second derivative times the self-concordance
         constant. So the error of a step, in the Hessian norm, is at most
-        ``sqrt(sum_i h_i delta_i^4) / 2``, where h_i is the second derivative of row i and delta_i
-        the change in its score. If these changes have kurtosis k, this equals
-        ``sqrt(k) lambda^2 / sqrt(sum_i h_i) / 2``, where lambda is the decrement.
+        ``sqrt(sum_i h_i delta_i^4) / 2``. Here h_i is the second derivative of row i, and delta_i
+        is the change in its raw prediction. If these changes have kurtosis k, the bound equals
+        ``sqrt(k) lambda^2 / sqrt(sum_i h_i) / 2``.
         """
         # Normally distributed changes have a kurtosis of 3. Use more, to allow for outliers.
         kurtosis = 10.0
@@ -348,19 +363,20 @@ class JointNewton(Solver[GridState]):
     def _plan(self, state: JointState, models: NDArray[np.intp]) -> tuple[list[Array], float]:
         """Choose the points to evaluate next for the unsolved `models`.
 
-        Points are picked greedily among the models' trial points, until each model is covered or
-        the answer would be too large. A point covers a model in any of these cases:
+        A model's *trial point* is its coefficient vector after its next step. Trial points are
+        picked greedily until every model is covered, or the result would be too large to send. A
+        point covers a model in any of these cases:
 
         - it is the model's own trial point;
-        - one Newton step from it is likely to solve the model;
-        - its distance from the model's trial point is within the error of that trial point.
+        - one Newton step from it is likely to make the model converge;
+        - it is no further from the model's trial point than the estimated error of that point.
 
-        Returns the points and the fraction of the rows to use for the Hessian. The fraction keeps
-        the sampling error below the gap that the steps leave anyway.
+        Returns the points, and the fraction of the rows to use for the Hessian. That fraction is
+        large enough for the sampling error to be smaller than the error of the steps themselves.
         """
         trial = state.trial
         n_rows, d = self.problems[0].summary.n_rows, trial[0].size
-        # A full Hessian solves a quadratic problem in one step.
+        # One Newton step solves a quadratic problem exactly, so its Hessian is never subsampled.
         is_quadratic = self.problems[0].loss.self_concordance == 0.0
         least = 1.0 if is_quadratic else 500 * d / n_rows
         if not np.all(np.isfinite(state.value[models])):
@@ -371,8 +387,8 @@ class JointNewton(Solver[GridState]):
         allowed = 0.25 * self.tol * np.abs(state.value[models]) / multiplier
         own = self._distance2(state, state.step[models, None, None] * state.direction[models])
         reach = 0.25 * np.minimum(self._score_change2(own, state.gram), 1.0) * own
-        # The solution on all rows lies in the middle of the per-fold solutions, so it is a good
-        # candidate.
+        # The models trained on all rows are also candidates for evaluation, because their solutions
+        # lie in the middle of the per-fold solutions.
         candidates = np.unique([*models, *self.whole[penalties]])
         covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
@@ -397,7 +413,7 @@ class JointNewton(Solver[GridState]):
         return points, _round_up_fraction(max(float(fraction.max()), least))
 
     def _distance2(self, state: JointState, away: Array) -> Array:
-        """Return the squared lengths of (m, K, q) steps in the norm of the loss's Hessian."""
+        """Return the squared Hessian norm of each of the m steps in `away`, shape (m, K, q)."""
         flat = away.reshape(len(away), -1)
         return np.asarray(np.einsum("ij,ij->i", flat @ state.gram, flat))
 
@@ -405,10 +421,14 @@ class JointNewton(Solver[GridState]):
 def _move_to_minimum(
     problem: Problem, theta: Array, near: Array, evaluation: Evaluation
 ) -> tuple[Array, float, float, float]:
-    """Minimise the quadratic model of an objective, warm-started from the guess `near`.
+    """Minimise the local quadratic approximation of an objective, starting from the guess `near`.
 
-    Returns the step to the minimiser (in coefficients of centred features), the predicted decrease,
-    the step's squared length in the Hessian norm, and the gap that rounding errors may leave.
+    Returns four values:
+
+    - the step from `theta` to the minimiser;
+    - the predicted decrease of the objective;
+    - the step's squared length in the Hessian norm;
+    - the optimality gap that may remain because of rounding errors.
     """
     point, gradient = (theta * problem.scale).ravel(), evaluation.gradient
     if not problem.penalty.absolute:
@@ -434,14 +454,18 @@ def _sampling_error2(n_coordinates: int, n_rows: float) -> float:
 
 
 def _round_up_fraction(fraction: float) -> float:
-    """Round a fraction of at least half up to 1, because it costs nearly as much as all rows."""
+    """Return 1 if `fraction` is at least 0.5, and `fraction` otherwise.
+
+    A subsample of half the rows or more costs nearly as much as all rows.
+    """
     return fraction if fraction < 0.5 else 1.0
 
 
 def _gap_after(change2: Any, decrement2: Any) -> Any:
-    """Estimate the gap after a Newton step as half its squared error in the Hessian norm.
+    """Estimate the optimality gap that remains after a Newton step.
 
-    `change2` is the squared change in scores, and `decrement2` the squared Newton decrement. The
-    squared error is ``change2 * decrement2 / 4``.
+    `change2` is the squared change in the raw predictions, and `decrement2` is the squared Newton
+    decrement. The step's squared error in the Hessian norm is ``change2 * decrement2 / 4``, and the
+    gap is half of that.
     """
     return change2 * decrement2 / 8.0

@@ -41,11 +41,17 @@ class LocalSample:
     """A subsample of the rows that is held in this process."""
 
     fraction: float  # size of the subsample as a fraction of all rows
-    executor: Executor  # runs queries on the subsample, weighted so that sums estimate all rows
+    # Runs queries on the subsample. Its rows are weighted so that sums over the subsample estimate
+    # sums over all rows.
+    executor: Executor
 
 
 class SampledSums(Executor):
-    """Answers a `Request` in this process if its `share` equals the local subsample's fraction."""
+    """Evaluates requests for a subsample in this process, without involving the workers.
+
+    This applies to a `Request` that asks for the same fraction of the rows as `sample` holds. All
+    other queries are passed on to `inner`.
+    """
 
     def __init__(self, inner: Executor, sample: LocalSample) -> None:
         super().__init__(inner)
@@ -69,8 +75,9 @@ class PreconditionedSums(Executor):
         super().__init__(inner)
         self._edges = inner.source.columns.edges
         self._parts = getattr(inner, "parts", None)  # only distributed executors have this
-        # `_name` is the current preconditioner's digest, and `_curvature` the Hessian of the
-        # intercepts. In a local fit, `_factors` holds the factorised Hessian of each column block.
+        # - `_name` is the hash of the current preconditioner.
+        # - `_curvature` is the loss's second derivative with respect to each intercept.
+        # - `_factors` holds the Cholesky factor of each column block's Hessian, in local fits only.
         self._name, self._curvature = "", np.empty(0)
         self._factors: tuple[Array, ...] = ()
 
@@ -126,16 +133,17 @@ class PreconditionedSums(Executor):
 
 
 class WorkerComparison(Executor):
-    """Answers a `Comparison` query with the evidence against each newly suspected worker.
+    """Detects faulty workers by comparing the gradients of all blocks.
 
-    It publishes one fault event per worker whose gradients disagree with the majority. The data
-    must be partitioned by rows only.
+    A `Comparison` query returns one message for each worker whose gradients disagree with the
+    majority, and publishes a fault event for it. Each worker is reported only once. The data must
+    be partitioned by rows only.
     """
 
     def __init__(self, inner: Executor, problem: Problem, run_id: str) -> None:
         super().__init__(inner)
-        # Dividing by this scale makes the entries of a gradient comparable. If the width of the
-        # loss is estimated too, gradients have one extra entry for it.
+        # Dividing a gradient by this scale makes its entries comparable. A `WidthProblem` also fits
+        # the scale of the Huber loss, so its gradients have one extra entry.
         self._scale = np.append(problem.scale, np.ones(int(isinstance(problem, WidthProblem))))
         self._run_id = run_id
         self._reported: set[str] = set()
@@ -176,7 +184,7 @@ class WorkerComparison(Executor):
 
 
 class TrimmedMean(WorkerComparison):
-    """Aggregates every `Request` by trimmed means over blocks, which tolerates faulty workers."""
+    """Combines the blocks' results by a trimmed mean, not a sum, to tolerate faulty workers."""
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         if isinstance(query, Request):

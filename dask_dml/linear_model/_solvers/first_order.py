@@ -32,14 +32,16 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-# Range of the L-BFGS memory size. If correlated columns belong to different parties, 100 curvature
-# pairs need only 20 to 50 % of the rounds that 10 pairs need.
+# L-BFGS stores between `_MIN_PAIRS` and `_MAX_PAIRS` curvature pairs (step, change in gradient). If
+# correlated columns belong to different parties, a fit with 100 pairs takes only 20 to 50 % as many
+# rounds as a fit with 10.
 _MIN_PAIRS, _MAX_PAIRS = 10, 100
 PATIENCE = 20  # a solver stops after this many consecutive steps without measurable progress
-# Estimating the condition number takes at least `_MIN_PAIRS_FOR_CONDITION` curvature pairs, so
-# `LBFGS` stays on a subsample until it has that many. Further steps on the full data reveal more
-# extreme curvatures, so there the estimate may reach ``_CONDITION_SLACK * max_condition``.
+# Estimating the Hessian's condition number takes at least this many curvature pairs. `LBFGS`
+# keeps working on a subsample until it has collected that many.
 _MIN_PAIRS_FOR_CONDITION = 5
+# The estimated condition number grows as more steps are taken. Once `LBFGS` has moved on from
+# subsamples to all rows, it therefore lets the estimate exceed `max_condition` by this factor.
 _CONDITION_SLACK = 3.0
 
 
@@ -48,12 +50,14 @@ class QuasiNewtonState(LineState):
     """State of a solver that estimates the Hessian from the gradient changes along its steps."""
 
     gradient: Array  # gradient at `point`
-    # Curvature pairs: the latest steps and their gradient changes, oldest first, shape (m, d).
+    # The L-BFGS history, oldest first. `steps` holds the latest m steps, and `changes` holds the
+    # change in the gradient along each of them. Both have shape (m, d).
     steps: Array
     changes: Array
     n_trials: int = 0  # number of rejected trial points in the current line search
     n_idle: int = 0  # number of consecutive steps without measurable progress
-    left: float = np.inf  # estimate of the remaining decrease at the last step that made progress
+    # How much further the objective could fall, as estimated at the last step that made progress.
+    left: float = np.inf
 
     @classmethod
     def at(cls, point: Array, **others: Any) -> Self:
@@ -62,7 +66,10 @@ class QuasiNewtonState(LineState):
         return cls(point, direction=zero, gradient=zero, steps=empty, changes=empty, **others)
 
     def accept_pair(self, evaluation: Evaluation, moved: Array) -> Self:
-        """Move to the trial point, and store the curvature pair if its curvature is positive."""
+        """Move to the trial point, and add the step `moved` to the L-BFGS history.
+
+        The step is stored only if the objective has positive curvature along it.
+        """
         change, pairs = evaluation.gradient - self.gradient, {}
         if is_curved(moved, change):
             pairs["steps"] = append_latest(self.steps, moved)
@@ -72,8 +79,8 @@ class QuasiNewtonState(LineState):
     def compute_direction(self, apply_initial: Callable[[Array, Array], Array]) -> Array:
         """Compute the quasi-Newton search direction by the L-BFGS two-loop recursion.
 
-        ``apply_initial(alpha, vector)`` must multiply the vector, which equals
-        ``gradient - alpha @ changes``, by the inverse of the initial Hessian approximation.
+        ``apply_initial(alpha, vector)`` must multiply `vector` by the inverse of the initial
+        Hessian approximation. It is called with ``vector = gradient - alpha @ changes``.
 
         See Nocedal & Wright 2006, algorithm 7.4.
         """
@@ -92,9 +99,9 @@ class QuasiNewtonState(LineState):
     def count_idle_steps(self, remaining: float, is_noise: bool) -> Self:
         """Count consecutive steps that neither lower the objective nor halve `remaining`.
 
-        `remaining` estimates how much the objective can still decrease. `is_noise` says that the
-        step's decrease is below the objective's rounding error, as happens near the optimum.
-        `remaining` comes from the gradient, so it can show progress even then.
+        `remaining` estimates how much the objective can still decrease. `is_noise` is True if the
+        step's decrease is below the objective's rounding error, as happens near the optimum. Even
+        then, `remaining` can show progress, because it is computed from the gradient.
         """
         if is_noise and not remaining < 0.5 * self.left:
             return replace(self, n_idle=self.n_idle + 1)
@@ -102,7 +109,7 @@ class QuasiNewtonState(LineState):
 
 
 def is_curved(moved: Array, change: Array) -> bool:
-    """Test the curvature condition ``s^T y > 0`` for a pair, with a margin for rounding."""
+    """Test the L-BFGS curvature condition ``moved @ change > 0``, with a margin for rounding."""
     norms = float(np.linalg.norm(moved) * np.linalg.norm(change))
     return float(moved @ change) > 1e-10 * norms
 
@@ -142,11 +149,11 @@ W = TypeVar("W", bound=WolfeState)
 
 
 def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
-    """Return None if the trial point meets the Wolfe conditions, and otherwise the next state.
+    """Return None if the trial point meets the Wolfe conditions, and otherwise an updated state.
 
-    That state has a new step size, or a stopping reason if too many trials have failed. The
-    starting point of a fit is always accepted. This line search needs neither interpolation nor
-    nested evaluations (Lewis & Overton 2013).
+    The updated state has a new step size to try, or a stopping reason if too many trials have
+    failed. The starting point of a fit is always accepted. The search uses bisection, so it needs
+    neither interpolation nor nested evaluations (Lewis & Overton 2013).
     """
     if not np.isfinite(state.value):
         return None
@@ -169,9 +176,10 @@ def continue_line_search(state: W, evaluation: Evaluation) -> W | None:
 def minimise_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluation]:
     """Do an exact line search on a quadratic objective, moving the trial point to the minimiser.
 
-    The value and gradient there follow from the evaluations at the start of the line and at the
-    trial point, so no extra round is needed. With exact line searches, quasi-Newton directions are
-    conjugate, and the method needs at most one per coordinate (Nocedal & Wright 2006, theorem 6.4).
+    The value and gradient at the minimiser are computed from the two known evaluations, at the
+    start of the line and at the trial point. No extra pass over the data is needed. With exact line
+    searches, quasi-Newton directions are conjugate, so the method needs at most one step per
+    coefficient (Nocedal & Wright 2006, theorem 6.4).
 
     The arguments are returned unchanged at the starting point of a fit, or if the improvement would
     be below rounding error.
@@ -191,7 +199,7 @@ def minimise_quadratic_on_line(state: W, trial: Evaluation) -> tuple[W, Evaluati
 
 
 def _check(goal: Goal, state: W, obstacle: str = "") -> W:
-    """Bound the gap at an accepted point, and stop if the predicted decrease is small enough."""
+    """Update the bound on the optimality gap, and stop if the predicted decrease is small."""
     value, gradient, expected = state.value, state.gradient, -0.5 * state.slope
     is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected, goal)
     state = replace(state, gap=gradient_gap(value, gradient, goal))
@@ -202,16 +210,17 @@ def _check(goal: Goal, state: W, obstacle: str = "") -> W:
 class LBFGS(Minimiser[WolfeState]):
     """Limited-memory BFGS; stops when the predicted decrease is below ``tol * |value|``.
 
-    Such a small decrease may be below the rounding error of the objective. The solver then relies
-    on the gradient, and continues while the predicted decrease keeps falling. See Nocedal & Wright
-    2006, algorithm 7.5.
+    Such a small decrease may be below the rounding error of the objective. The solver then judges
+    progress by the gradient, and continues as long as the predicted decrease keeps shrinking. See
+    Nocedal & Wright 2006, algorithm 7.5.
     """
 
     goal: Goal
-    # Fraction of the rows in each stage, ending with 1. Each stage is warm-started from the
-    # previous one. Subsamples are solved to a tenth of their statistical error.
+    # The solver fits subsamples of increasing size, each warm-started from the previous one. These
+    # are their sizes as fractions of all rows, ending with 1. The tolerance for a subsample is a
+    # tenth of its statistical error.
     fractions: tuple[float, ...] = (1.0,)
-    n_rows: int = 1  # number of rows in the training data; only used with several stages
+    n_rows: int = 1  # number of rows in the training data; only needed for fitting subsamples
     # The solver gives up if it finds that the Hessian's condition number exceeds this.
     max_condition: float = np.inf
     name: str = "lbfgs"
@@ -256,8 +265,9 @@ class LBFGS(Minimiser[WolfeState]):
     def _precondition(self, gradient: Array) -> Array:
         """Return the step that this gradient would give if the features were centred.
 
-        One-hot encoded features are left uncentred to stay sparse, and their sum is collinear with
-        the intercept. Without this preconditioner they need about twice as many iterations.
+        One-hot encoded features are not centred, so that they stay sparse. Their sum is then
+        collinear with the intercept, and L-BFGS would need about twice as many iterations without
+        this correction.
         """
         offsets = self.goal.offsets
         if offsets is None:
@@ -268,7 +278,7 @@ class LBFGS(Minimiser[WolfeState]):
         return step.ravel()
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
-        # Keep the curvature pairs, because the Hessian is about the same on more rows.
+        # Keep the L-BFGS history, because a larger sample has about the same Hessian.
         fraction, zero = (
             min(s for s in self.fractions if s > state.share),
             np.zeros_like(state.point),
@@ -276,10 +286,10 @@ class LBFGS(Minimiser[WolfeState]):
         return replace(state, share=fraction, value=np.inf, direction=zero, n_trials=0)
 
     def _is_ill_conditioned(self, state: WolfeState) -> bool:
-        """Whether the curvature pairs prove that the Hessian's condition number is too large.
+        """Whether the L-BFGS history proves that the Hessian's condition number is too large.
 
-        For any pair (s, y), ``s^T y / s^T s`` is an upper bound on the smallest eigenvalue, and
-        ``y^T y / s^T y`` is a lower bound on the largest.
+        For any step s with gradient change y, ``s^T y / s^T s`` is an upper bound on the smallest
+        eigenvalue, and ``y^T y / s^T y`` is a lower bound on the largest.
         """
         steps, changes = state.steps, state.changes
         if np.isinf(self.max_condition) or not len(steps):
@@ -295,21 +305,23 @@ class LBFGS(Minimiser[WolfeState]):
 class BlockNewtonState(WolfeState):
     """State of `BlockNewton`, whose preconditioner inverts the Hessian's diagonal blocks.
 
-    Only the curvature pairs since the last refresh of the preconditioner are kept.
+    The L-BFGS history is cleared whenever the preconditioner is recomputed.
     """
 
-    preconditioned_changes: Array  # differences of preconditioned gradients, shape (m, d)
+    # The change in the preconditioned gradient along each stored step, shape (m, d).
+    preconditioned_changes: Array
     metric_point: Array  # point at which the preconditioner was computed
-    # Total length of the steps since `metric_point`, in the Hessian norm. The value inf requests a
-    # new preconditioner at the next trial point.
+    # The total length of the steps since the preconditioner was computed, in the Hessian norm.
+    # Setting this to inf makes the solver recompute the preconditioner at the next trial point.
     travelled: float = np.inf
-    # Ratio of actual to predicted decrease for the latest step taken with a fresh preconditioner.
+    # The objective's actual decrease divided by its predicted decrease, measured on the first step
+    # after the preconditioner was last recomputed.
     quality: float = 1.0
 
 
 @dataclass(frozen=True)
 class BlockNewton(Minimiser[BlockNewtonState]):
-    """L-BFGS with a block-diagonal Hessian as preconditioner; it stops as `LBFGS` does."""
+    """L-BFGS with a block-diagonal Hessian as preconditioner; see `LBFGS` for when it stops."""
 
     goal: Goal
     name: str = "block-newton"
@@ -346,7 +358,7 @@ class BlockNewton(Minimiser[BlockNewtonState]):
         return self._choose_direction(self._update_pairs(accepted, state), expected_without_pairs)
 
     def _update_pairs(self, state: BlockNewtonState, last: BlockNewtonState) -> BlockNewtonState:
-        """Store the last step's curvature pair, or drop all pairs if the preconditioner is new."""
+        """Add the last step to the L-BFGS history, or clear it if the preconditioner is new."""
         if not np.isfinite(last.travelled):
             empty = np.empty((0, len(state.point)))
             return replace(
@@ -369,8 +381,8 @@ class BlockNewton(Minimiser[BlockNewtonState]):
     ) -> BlockNewtonState:
         """Choose the next direction at an accepted point, or stop.
 
-        `expected_without_pairs` is the predicted decrease of the last step if that step used a
-        fresh preconditioner and no curvature pairs, and 0 otherwise.
+        If the last step was taken with a new preconditioner and an empty L-BFGS history, then
+        `expected_without_pairs` is the decrease that was predicted for it. Otherwise it is 0.
         """
 
         def precondition(alpha: Array, vector: Array) -> Array:
@@ -397,7 +409,7 @@ class BlockNewton(Minimiser[BlockNewtonState]):
 
 
 def _check_descent(goal: Goal, state: S, gradient: Array, step: float) -> S:
-    """Bound the gap at an accepted point, and stop if a gradient step would gain too little."""
+    """Update the bound on the optimality gap, and stop if another step would gain too little."""
     # Coordinates are scaled so that the curvature is at most about 1.
     expected = 0.5 * max(step, 1.0) * float(gradient @ gradient)
     is_exact = is_negligible(state.size, expected)
@@ -406,7 +418,7 @@ def _check_descent(goal: Goal, state: S, gradient: Array, step: float) -> S:
 
 
 def _barzilai_borwein_step(moved: Array, change: Array, default: float) -> float:
-    """Return the inverse curvature along the last step, or `default` if it is not positive."""
+    """Return 1 / curvature along the last step, or `default` if the curvature is not positive."""
     curvature = float(moved @ change)
     return float(moved @ moved) / curvature if curvature > 0.0 else default
 
@@ -448,22 +460,27 @@ class GradientDescent(Minimiser[GradientDescentState]):
 
 _INNER_STEPS = 20  # number of mini-batch steps between two full passes
 _MIN_STEP_SIZE = 1e-18  # SGD gives up once its step size has fallen to this value
-# Kinds of evaluation: all rows at `current`, a mini-batch at `current`, or the same mini-batch at
-# the snapshot `point`.
+# The three kinds of gradient that stochastic variance-reduced gradient descent (SVRG) asks for:
+# - `_ALL_ROWS`: the full gradient at the current iterate;
+# - `_CURRENT`: a mini-batch gradient at the current iterate;
+# - `_POINT`: the gradient of the same mini-batch at the SVRG snapshot.
 _ALL_ROWS, _CURRENT, _POINT = 0, 1, 2
 
 
 @dataclass(frozen=True, kw_only=True)
 class StochasticState(SolverState):
-    """State of `StochasticGradientDescent`, in which `point` is the SVRG snapshot."""
+    """State of `StochasticGradientDescent`.
+
+    `point` is the SVRG snapshot: the last accepted iterate, at which the full gradient is known.
+    """
 
     gradient: Array  # full gradient at `point`
     step: float = 1.0  # step size, by which the gradient estimate is multiplied
     current: Array  # current iterate of the inner loop
     velocity: Array  # the last step, which provides the momentum
     drawn: Array  # mini-batch gradient at `current`
-    asked: int = _ALL_ROWS  # kind of the next evaluation
-    n_steps: int = 0  # inner steps since the snapshot
+    asked: int = _ALL_ROWS  # which gradient to ask for next: `_ALL_ROWS`, `_CURRENT` or `_POINT`
+    n_steps: int = 0  # number of mini-batch steps since the last full gradient
     n_draws: int = 0  # mini-batches drawn since the start of the fit
 
 
@@ -487,10 +504,15 @@ class StochasticGradientDescent(Minimiser[StochasticState]):
         return Ask(point, 1, min(max(0.01, 1_000 / self.n_rows), 1.0), draw=state.n_draws)
 
     def tell(self, state: StochasticState, evaluation: Evaluation) -> StochasticState:
-        """Take an inner step, or move the snapshot if the inner loop lowered the objective."""
+        """Take a mini-batch step, or process a full gradient.
+
+        After a full gradient, the current iterate becomes the new snapshot if its objective is
+        lower. Otherwise the mini-batch steps are repeated with a smaller step size.
+        """
         value, gradient, step = evaluation.value, evaluation.gradient, state.step
         if state.asked == _CURRENT:
-            # Once the objective has doubled, the remaining inner steps will not recover.
+            # If the objective has doubled, the remaining mini-batch steps will not bring it back
+            # down, so start again with a smaller step size.
             if not value <= 2.0 * state.size:
                 return self._repeat_shorter(state)
             return replace(state, drawn=gradient, asked=_POINT)
@@ -526,7 +548,7 @@ class StochasticGradientDescent(Minimiser[StochasticState]):
     def _repeat_shorter(self, state: StochasticState) -> StochasticState:
         """Restart the inner loop from `point` with a quarter of the step size."""
         step = 0.25 * state.step
-        # Draw a new mini-batch, because the last one was used to reject the steps.
+        # Draw a new mini-batch, because the last one has already served to reject the failed steps.
         state = replace(state, n_draws=state.n_draws + 1, step=step)
         state = self.goal.check(state, obstacle="" if step > _MIN_STEP_SIZE else STALLED)
         return self._start_steps(state)

@@ -31,11 +31,12 @@ from dask_dml.linear_model._solvers.protocol import ROUNDING, Goal, Minimiser, S
 
 _EPS = float(np.finfo(np.float64).eps)
 _NOISE = 16.0 * _EPS  # relative rounding error of a Hessian's entries, which are sums over rows
-# Eigenvalues below this fraction of the largest one indicate collinear features. Rounding errors
-# accumulate when equal values are summed, and reach 1e-11 with a million rows.
+# Hessian eigenvalues below this fraction of the largest one are treated as zero, which indicates
+# collinear features. The threshold must exceed the Hessian's rounding errors. Those can reach 1e-11
+# when a million equal values are summed.
 _COLLINEAR = 1e-10
-# If a direction is flat only because features are collinear, the squared slope along it is never
-# more than this fraction of the objective.
+# Collinear features create directions without curvature. Along such a direction, the squared slope
+# of the objective is at most this fraction of its value. A steeper slope must have another cause.
 _MAX_COLLINEAR_SLOPE2 = 1e-10
 
 
@@ -49,7 +50,7 @@ class NewtonStep(NamedTuple):
 
 
 def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) -> NewtonStep:
-    """Compute the Newton step and bound the gap before and after it.
+    """Compute the Newton step, and bound the optimality gap before and after it.
 
     `evaluation` must include the Hessian. See `newton_direction` for `point`.
     """
@@ -65,8 +66,9 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         return NewtonStep(direction, decrement2, bound, np.inf)
     by_penalty = penalised_gap(evaluation, goal)
     extent = np.tile(goal.row_extent, len(hessian) // len(goal.row_extent))
-    # Raise very small entries of `extent`. They remain upper bounds on a row's entries, and the
-    # eigenvalues of the Hessian scaled by `extent` stay above rounding error.
+    # `extent` bounds the absolute value of each feature, and the Hessian is divided by it below.
+    # Raise its very small entries, so that the scaled Hessian's eigenvalues stay above rounding
+    # error. The raised entries are still valid upper bounds.
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     square = bound_row_square(goal)
     needed = concordance**2 * square * decrement2
@@ -74,9 +76,9 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
     if square < len(goal.row_extent):
-        # After a short step, `contracted_gap` can bound the gap even if the smallest eigenvalue is
-        # below `needed`, so lower that threshold. Steps on dense rows are rarely short enough, so
-        # this is only done for sparse rows.
+        # The Hessian's smallest eigenvalue must normally exceed `needed` to give a bound on the
+        # gap. After a short step, `contracted_gap` can work with a smaller eigenvalue, so lower the
+        # threshold. Only sparse rows get this, as steps on dense rows are rarely short enough.
         needed *= min(change, 1.0) ** 2
     least = 0.0
     # The smallest eigenvalue is at most the smallest diagonal entry. If that entry does not exceed
@@ -94,7 +96,7 @@ def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) 
 
 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
-    """Compute the Newton step from a point, and bound the relative gap before and after it.
+    """Compute the Newton step, and bound the relative optimality gap before and after it.
 
     Either gap is nan if it cannot be bounded.
     """
@@ -118,7 +120,7 @@ def newton_direction(
     point: Array | None = None,
     norm_weights: Array | float = 1.0,
 ) -> tuple[Array, float]:
-    """Solve for the Newton direction, and bound the gap that remains due to rounding errors.
+    """Return the Newton direction, and a bound on the optimality gap that rounding errors leave.
 
     The Hessian is scaled to a unit diagonal, so the units of the features do not matter. The gap is
     inf if the gradient has a component in the null space of the Hessian. If a quadratic has several
@@ -145,18 +147,19 @@ def newton_direction(
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
     if np.linalg.norm(slope) > noise:
         if not is_quadratic and slope @ slope > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
-            # The objective slopes along a direction without curvature, because the point is so far
-            # from the optimum that misclassified rows have none. Take a Polyak step along that
-            # direction, with zero as the lower bound on the objective. Tiny slopes are excluded:
-            # they come from nearly collinear features, and the step would give huge coefficients.
+            # The objective slopes along a direction without curvature. This happens far from the
+            # optimum, where the loss of a badly misclassified row is almost linear. Take a Polyak
+            # step along that direction, with zero as the lower bound on the objective. The test
+            # above excludes tiny slopes: they come from nearly collinear features, and the step
+            # would give huge coefficients.
             solution = solution + flat @ slope * (evaluation.value / float(slope @ slope))
         return -solution / root, np.inf
     null = np.where(np.abs(flat) > tolerance, flat, 0.0) / root[:, None]
     direction = _minimise_norm(-solution / root, null, point, norm_weights)
     gap = _rounding_gap(norm, solution, float(values[steep].min(initial=np.inf)))
     if is_quadratic:
-        # A slope below the noise level may still be real if features are not exactly collinear. The
-        # curvature in such a direction is at least 1e-15.
+        # A slope below the rounding noise may still be real, if features are almost but not exactly
+        # collinear. Add the decrease that it could give, assuming a curvature of at least 1e-15.
         gap += noise**2 / (2.0 * 1e-15)
     return direction, gap
 
@@ -164,7 +167,10 @@ def newton_direction(
 def _minimise_norm(
     direction: Array, null: Array, point: Array | None, norm_weights: Array | float
 ) -> Array:
-    """Shift the direction within the null space, shape (d, m), to minimise the solution's norm."""
+    """Adjust `direction` so that ``point + direction`` has the smallest possible weighted norm.
+
+    Only vectors in the Hessian's null space are added. `null` is a basis of it, shape (d, m).
+    """
     weights = np.broadcast_to(norm_weights, direction.shape)[:, None]
     lengths = np.linalg.norm(weights * null, axis=0)
     null = null[:, lengths > 0.0] / lengths[lengths > 0.0]
@@ -178,12 +184,18 @@ def _minimise_norm(
 
 
 def _rounding_gap(norm: float, solution: Array, least_eigenvalue: float) -> float:
-    """Bound the gap that remains after solving with a rounded matrix of the given norm."""
+    """Bound the optimality gap that a Newton step leaves due to rounding errors in the Hessian.
+
+    `norm` and `least_eigenvalue` are the Hessian's norm and its smallest eigenvalue.
+    """
     return (_NOISE * norm * float(np.linalg.norm(solution))) ** 2 / (2.0 * least_eigenvalue)
 
 
 def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array, float] | None:
-    """Return the solution and an estimate of the smallest eigenvalue; None if singular."""
+    """Solve ``matrix @ x = vector``, and return x with an estimate of the smallest eigenvalue.
+
+    Returns None if the matrix is singular or nearly so.
+    """
     try:
         factor = scipy.linalg.cholesky(matrix, lower=True)
     except scipy.linalg.LinAlgError:
@@ -223,7 +235,7 @@ def is_unresolved(value: float, before: float) -> bool:
 
 
 def lower_bound_gap(evaluation: Evaluation, fraction: float, goal: Goal) -> float:
-    """Bound the relative gap using a subsampled Hessian; return nan if it gives no bound.
+    """Bound the relative optimality gap using a subsampled Hessian; return nan if that fails.
 
     Every row contributes a positive semidefinite term. So the plain sum over a subset of the rows
     is a lower bound on the full Hessian, and bounds derived from it remain valid. The Hessian in
@@ -237,7 +249,10 @@ def lower_bound_gap(evaluation: Evaluation, fraction: float, goal: Goal) -> floa
 
 
 def relative_gap(value: float, gap: float, gap_after: float) -> float:
-    """Convert absolute bounds before and after a step into a relative gap after the step.
+    """Return a bound on the optimality gap after a step, relative to the objective.
+
+    `value` is the objective before the step. `gap` and `gap_after` are absolute bounds on the gap
+    before and after the step.
 
     The objective after the step is only known to be at least ``value - gap``. The result includes
     the rounding error of the sums, and is capped at about 1 because the objective is never
@@ -263,10 +278,11 @@ def gradient_gap(value: float, gradient: Array, goal: Goal) -> float:
 
 
 def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal) -> bool:
-    """Whether strong convexity certifies `goal.tol_by_penalty` for the penalised coordinates.
+    """Whether the L2 penalty proves that the relative gap is at most `goal.tol_by_penalty`.
 
-    `GapCertificate` later bounds the contribution of the unpenalised intercepts. That contribution
-    is small if `expected`, the decrease that the solver still predicts, is small.
+    The proof uses strong convexity, so it covers only the penalised coefficients. `GapCertificate`
+    later bounds the contribution of the unpenalised intercepts. That contribution is small if the
+    solver predicts only a small further decrease (`expected`).
     """
     is_penalised = goal.convexity > 0.0
     gap = _strong_gap(gradient[is_penalised], goal.convexity[is_penalised])
@@ -296,7 +312,8 @@ def penalised_gap(evaluation: Evaluation, goal: Goal) -> float:
     )
     values, vectors = scipy.linalg.eigh(intercept_hessian)
     # The intercept of a class with zero weight diverges, which leaves a direction with almost no
-    # curvature. Handle such directions separately: `beyond` bounds the decrease along them.
+    # curvature. Such directions are handled separately. `beyond` bounds how much the objective can
+    # decrease along them.
     is_far = values <= 1e-11 * values[-1]
     slopes = np.abs(vectors[:, is_far].T @ gradient[is_free])
     extent = float(goal.row_extent[-1])
@@ -342,7 +359,7 @@ def self_concordant_gaps(a: float) -> tuple[float, float]:
 
 
 def bound_row_square(goal: Goal) -> float:
-    """Bound the squared norm of any row, with each entry divided by its column's extent."""
+    """Bound the squared norm of any row, after scaling each feature to the range [-1, 1]."""
     n_terms = len(goal.row_extent)
     extent = np.where(goal.row_extent > 0.0, goal.row_extent, np.inf)
     n_stored = n_terms if goal.n_stored is None else goal.n_stored
@@ -355,9 +372,10 @@ def bound_score_change(
     n_stored: int | None = None,
     implied_extent: Array | float = 0.0,
 ) -> float:
-    """Bound how much a step, shape (K * q,), can change any row's scores, in Euclidean norm.
+    """Bound how much the step `direction`, shape (K * q,), can change a row's raw predictions.
 
-    See `Goal` for the other arguments.
+    The change is measured by the Euclidean norm over the K outputs. See `Goal` for the other
+    arguments.
     """
     size = np.abs(direction).reshape(-1, len(row_extent))
     if n_stored is None or n_stored >= len(row_extent):
@@ -367,10 +385,11 @@ def bound_score_change(
 
 
 def contracted_gap(M: float, decrement: float, change: float) -> float:
-    """Bound the gap after a Newton step from how much the Hessian can change along the step.
+    """Bound the optimality gap after a Newton step, given how much the Hessian changes along it.
 
-    See `newton_step` for M and the decrement. `change` is the self-concordance constant of the loss
-    times the largest change in any row's score.
+    `M` is the self-concordance constant of the whole objective, and `decrement` is the Newton
+    decrement. `change` is the self-concordance constant of the loss, multiplied by the largest
+    change in any row's raw prediction.
     """
     if not change < 10.0:
         return np.inf
@@ -430,7 +449,7 @@ def _bound_by_scaling(
     return slack + (float(excess) + 1e-13) * ceiling
 
 
-# -- a certificate from gradients alone -----------------------------------------------------------
+# -- bounding the gap without a Hessian -----------------------------------------------------------
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -442,25 +461,28 @@ class GapCertificateState(SolverState):
 
     values: Array
     gradients: Array
-    offsets: Array  # offsets from `point`, in the basis of unpenalised directions
-    slopes: Array  # weighted mean of the evaluated gradients, in the same basis
-    offset: Array  # offset of the next point to evaluate
-    radius: float = 0.0  # distance of the next point from the weighted mean of earlier ones
+    # Each evaluated point's displacement from `point`, in the basis of the unpenalised directions
+    # (`GapCertificate.free`).
+    offsets: Array
+    # The weighted mean of the evaluated gradients, projected onto the unpenalised directions.
+    slopes: Array
+    offset: Array  # displacement from `point` at which the next gradient is evaluated
+    radius: float = 0.0  # distance of the next point from the weighted mean of the earlier points
 
 
 @dataclass(frozen=True, eq=False)
 class GapCertificate(Minimiser[GapCertificateState]):
-    """Bounds the gap at the result of a first-order method, without moving the point.
+    """Bounds the optimality gap of a first-order method's result, without changing the result.
 
-    By convexity, each evaluated point gives a *lower model*: a function that never exceeds the
-    objective. More points are evaluated along the unpenalised ("free") directions, until a weighted
-    average of the models has zero slope along every free direction. The minimum of that average is
-    a lower bound on the optimal objective. See `docs/solvers.md`.
+    By convexity, the value and gradient at any point define a function that never exceeds the
+    objective. This solver evaluates more points along the unpenalised ("free") directions, until
+    a weighted average of these functions has zero slope along every free direction. The minimum of
+    that average is a lower bound on the optimal objective. See `docs/solvers.md`.
     """
 
     goal: Goal
-    # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients do not.
-    # Shape (d,).
+    # The weight of each coordinate in the L1 penalty, shape (d,). The objective values passed to
+    # `tell` include this penalty, but the gradients do not.
     l1_weights: Array
     # Orthonormal basis of the unpenalised directions, shape (f, d); see `Problem.free_directions`.
     free: Array
@@ -478,7 +500,7 @@ class GapCertificate(Minimiser[GapCertificateState]):
         )
 
     def ask(self, state: GapCertificateState) -> Ask:
-        """Ask for the gradient at the point itself, then at offsets along the free directions."""
+        """Ask for the gradient at `state.point` first, and then at points with other intercepts."""
         return Ask(state.point + state.offset @ self.free, 1)
 
     def tell(self, state: GapCertificateState, evaluation: Evaluation) -> GapCertificateState:
@@ -504,7 +526,11 @@ class GapCertificate(Minimiser[GapCertificateState]):
         return self._certify(state)
 
     def _certify(self, state: GapCertificateState) -> GapCertificateState:
-        """Bound the gap if an average of the lower models is flat along the free directions."""
+        """Bound the optimality gap if possible, and otherwise choose the next point to evaluate.
+
+        A bound is possible once some weighted average of the evaluated gradients is zero along all
+        unpenalised directions.
+        """
         slopes = state.gradients @ self.free.T
         weights = _minimise_mean(slopes)
         mean = weights @ slopes
@@ -524,7 +550,10 @@ class GapCertificate(Minimiser[GapCertificateState]):
 
 
 def _minimise_mean(vectors: Array) -> Array:
-    """Return the convex weights, shape (m,), that give the (m, f) vectors the shortest mean."""
+    """Return the weights that minimise the norm of the weighted mean of m vectors.
+
+    `vectors` has shape (m, f). The m weights are non-negative and sum to 1.
+    """
     largest = float(np.abs(vectors).max())
     if largest == 0.0 or len(vectors) == 1:
         return np.full(len(vectors), 1.0 / len(vectors))
@@ -536,9 +565,10 @@ def _minimise_mean(vectors: Array) -> Array:
 
 
 def null_directions(hessian: Array) -> Array:
-    """Return a basis of the directions that change no score, shape (d, m).
+    """Return a basis of the directions in which the coefficients change no prediction.
 
-    `hessian` must be taken at a constant model, where all rows have the same curvature.
+    The basis has shape (d, m). `hessian` must be evaluated at a model that predicts a constant, so
+    that all rows have the same curvature.
     """
     scaled, root = _with_unit_diagonal(hessian)
     values, vectors = scipy.linalg.eigh(scaled)
@@ -546,9 +576,10 @@ def null_directions(hessian: Array) -> Array:
 
 
 def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
-    """Return the coordinates that dominate the gradient's part in the Hessian's null space.
+    """Return the indices of the coefficients whose features are nearly collinear with others.
 
-    Their features are linear combinations of other features, up to the last few digits.
+    These are the largest entries of the gradient after it is projected onto the Hessian's null
+    space. Their features are linear combinations of other features, up to the last few digits.
     """
     scaled, root = _with_unit_diagonal(cast("Array", evaluation.hessian))
     values, vectors = scipy.linalg.eigh(scaled)

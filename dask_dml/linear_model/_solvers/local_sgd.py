@@ -22,12 +22,12 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.local_steps import StepRequest
 from dask_dml.linear_model._solvers.executor_wrappers import NotFiniteError
 
-# When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`, as
-# long as it is above `_MIN_ETA`. Both values are the same as in scikit-learn.
+# When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`,
+# provided that the step size is above `_MIN_ETA`. Both values are the same as in scikit-learn.
 _ADAPTIVE_FACTOR = 5.0
 _MIN_ETA = 1e-6
 OVERFLOW = "overflow"
-_FIRST_STEPS = 16.0  # number of steps that each block takes before the first averaging
+_FIRST_STEPS = 16.0  # SGD steps that each block takes before the parameters are first averaged
 
 
 @dataclass
@@ -37,16 +37,20 @@ class DescentProgress:
     tol: float  # an output makes progress if its objective falls by more than this
     max_iter: int
     n_iter_no_change: int  # stop once no output has made progress for this many epochs
-    is_adaptive: bool  # whether to reduce the step size instead of stopping, until it is tiny
+    # If True, a lack of progress reduces the step size. Training stops only once the step size has
+    # fallen to `_MIN_ETA`.
+    is_adaptive: bool
     eta: float  # current step size of the constant and adaptive schedules
-    best: Array | float = np.inf  # per output: lowest validation loss so far, else lowest objective
-    n_stalled: Array | int = 0  # consecutive epochs without progress, per output
+    # Each output's lowest validation loss so far, or its lowest objective if there is no validation
+    # set.
+    best: Array | float = np.inf
+    n_stalled: Array | int = 0  # each output's number of consecutive epochs without progress
     # Objective after each epoch, averaged over the outputs.
     objectives: Array = field(default_factory=lambda: np.empty(0))
     reason: str = ""  # why SGD has stopped; empty while it runs
 
     def end_epoch(self, losses: Array, penalties: Array, has_validation: bool) -> None:
-        """Record an epoch's losses and its final penalties, and decide whether to stop.
+        """Record the losses and penalties at the end of an epoch, and decide whether to stop.
 
         The losses are those of the validation set if there is one, and training losses otherwise.
         """
@@ -81,7 +85,8 @@ class DescentState(State):
     clock: float  # index of the next step, counted over all blocks
     began: float  # value of `clock` at the start of the current epoch
     n_parts: int = 0  # rounds completed in this epoch; see `LocalDescent.divide_epoch`
-    losses: Array  # contribution of those rounds to the epoch's mean loss, shape (K,)
+    # The part of this epoch's mean loss that the completed rounds have contributed, shape (K,).
+    losses: Array
     progress: DescentProgress
 
 
@@ -89,8 +94,8 @@ class DescentState(State):
 class LocalDescent(Solver[DescentState]):
     """Runs SGD on all blocks in parallel, and averages their parameters after each round."""
 
-    # Template for all requests. `request.state` holds the initial parameters, and `request.stop`
-    # the index of the first step.
+    # Every request is a modified copy of this one. `request.state` holds the initial parameters,
+    # and `request.stop` holds the index of the first step.
     request: StepRequest
     progress: DescentProgress
     max_local_steps: float  # maximum number of steps that a block takes between two averagings
@@ -174,17 +179,21 @@ class LocalDescent(Solver[DescentState]):
         )
 
     def finish(self, state: DescentState) -> StepRequest:
-        """Return a request that holds the final state, with the next step's index as `stop`."""
+        """Return a request whose `state` is the final SGD state.
+
+        Its `stop` field is the index of the next step, from which `partial_fit` can continue.
+        """
         return replace(self.request, state=state.tables, stop=state.clock)
 
     def divide_epoch(self, clock: float) -> list[tuple[int, int]]:
         """Divide the rows of an epoch into parts; the parameters are averaged after each part.
 
-        Early steps are large, so blocks that take many of them drift far apart. Each part therefore
-        has about as many steps as all earlier parts together, up to `max_local_steps` per block.
-        `clock` is the index of the next step.
+        Early steps are large, so the blocks' parameters drift apart quickly. The first parts are
+        therefore short. Each part has about as many steps as all earlier parts together, up to
+        `max_local_steps` per block. `clock` is the index of the next step.
 
-        Returns the first row and the stride of each part.
+        Returns a pair ``(first, stride)`` for each part, which selects the rows ``first::stride``
+        of every block.
         """
         if self.n_blocks == 1:
             return [(0, 1)]

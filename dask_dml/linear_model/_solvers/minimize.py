@@ -71,7 +71,7 @@ class Evaluated:
     point: Array = field(default_factory=lambda: np.empty(0))  # empty before the first round
     gradient: Array = field(default_factory=lambda: np.empty(0))
     value: float = np.nan
-    # Fraction of the rows and index of the random draw that were used for this evaluation.
+    # The subsample used for this evaluation: its fraction of the rows, and its seed offset.
     share: float = 1.0
     draw: int = 0
 
@@ -83,7 +83,9 @@ class MinimisationState(State):
     solver: SolverState
     last: Evaluated = Evaluated()
     n_refused: int = 0  # number of trial points that the solver rejected
-    doubt: str = ""  # reason to compare the blocks' gradients next; empty if there is none
+    # Why a faulty worker is suspected, or "" if none is. If this is set, the next round compares
+    # the gradients of all blocks.
+    doubt: str = ""
 
 
 class Minimisation(Solver[MinimisationState]):
@@ -92,8 +94,9 @@ class Minimisation(Solver[MinimisationState]):
     If ``compares_workers`` is set, the executor must support `Comparison` queries. ``steps`` are
     applied to every block before the first query.
 
-    The attribute ``last_hessian`` is the pair (point, evaluation) of the latest full Hessian, for
-    the checks after the fit. The Hessian is too large to be part of the checkpointed state.
+    The attribute ``last_hessian`` holds the last point at which the full Hessian was computed, and
+    the evaluation there. The checks after the fit reuse it. It is kept outside the checkpointed
+    state because the Hessian is too large.
     """
 
     def __init__(
@@ -120,7 +123,8 @@ class Minimisation(Solver[MinimisationState]):
     def ask(self, state: MinimisationState) -> Query[Any]:
         ask = self.minimiser.ask(state.solver)
         if state.doubt:
-            # Gradients are large at the starting point, so wrong ones stand out most there.
+            # Compare the blocks' gradients at the starting point. Gradients are large there, so
+            # wrong ones stand out most.
             return Comparison(self.problem.request(Ask(self._first, 1)))
         return self.problem.request(ask)
 
@@ -140,7 +144,8 @@ class Minimisation(Solver[MinimisationState]):
         is_rejected = is_rejected and (ask.share == 1.0 or bool(np.isnan(evaluation.value)))
         n_refused = state.n_refused + is_rejected
         is_stuck = is_rejected and n_refused == _MAX_REJECTED and not after.reason
-        # Newton's method needs few steps, unless gradients are wrong.
+        # Newton's method normally needs few steps, so many steps suggest that a worker is returning
+        # wrong gradients.
         is_stuck |= after.reason == MAX_ITER and ask.order == 2 and after.n_iter >= _MANY_STEPS
         is_suspicious = self._compares_workers and (bool(overflow) or is_stuck)
         return MinimisationState(
@@ -206,7 +211,7 @@ class Outcome:
     passes: float  # passes over the full data
     # Last point at which the full Hessian was computed, shape (d,).
     evaluated: Array | None = None
-    evaluation: Evaluation | None = None  # objective and derivatives at that point
+    evaluation: Evaluation | None = None  # objective and derivatives at the point `evaluated`
     likelihood: Likelihood | None = None  # sums for standard errors, if the model supports them
 
 
@@ -246,27 +251,32 @@ def _describe_overflow(evaluation: Evaluation, is_first: bool) -> str:
 
 _EPS = float(np.finfo(np.float64).eps)
 _MIN_SQUARE = float(np.finfo(np.float64).tiny)  # smaller squares are subnormal and lose precision
-# A fit whose objective is below this fraction of the explained variation counts as exact.
+# A fit counts as exact if its objective is below this fraction of the variation in the target that
+# the model explains.
 _EXACT = 1e-12
-# If rounding the scores adds more than this to the relative gap, the advice is to centre the data.
-# That happens once the scores are about 1e8 times as large as the residuals.
+# If rounding errors in the raw predictions add more than this to the relative optimality gap,
+# `bound_rounding` advises the user to centre the data. That happens once the raw predictions are
+# about 1e8 times as large as the residuals.
 _NOTABLE = 1e-14
-# To test for divergence, the objective is evaluated after a further step of up to `_FAR` times the
-# solution; see `_compute_flat_direction`.
+# To test whether the coefficients diverge, `recheck_certificate` takes one long step and checks
+# whether the objective rises. The step is up to this many times as long as the solution vector.
 _FAR = 100.0
-_MAX_COORDINATES = 2000  # the information matrix is d x d, which takes 32 MB at this size
+# Standard errors are computed for at most this many coefficients. At this size, the Fisher
+# information matrix takes 32 MB.
+_MAX_COORDINATES = 2000
 
 
 def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
-    """Diagnose why an unpenalised fit has no certified gap, and certify it if possible.
+    """Find out why an unpenalised fit could not bound its optimality gap, and try to bound it.
 
-    There are two causes:
+    There are two possible causes:
 
     - No optimum exists, because the objective decreases forever. This happens if a hyperplane
       separates the classes, completely or in part, or if the target counts are all zero in some
       group of rows. The stopping reason then becomes `NO_OPTIMUM`.
     - Features are collinear, as in a one-hot encoding that drops no category. The coefficients are
-      then not unique, and the gap is bounded after excluding the directions that change no score.
+      then not unique. The gap can still be bounded by excluding the directions in which the
+      coefficients do not affect any prediction.
 
     This takes at most three passes, and none if there is a penalty or the gap is below ``tol``.
     """
@@ -290,7 +300,7 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
     obstacle = VANISHED if here.value <= goal.vanishing else ""
     if direction is not None:
         rounding = 1e-9 * float(np.diagonal(hessian).max()) * float(direction @ direction)
-        if direction @ hessian @ direction > rounding:  # the direction does change the scores
+        if direction @ hessian @ direction > rounding:  # the direction changes the predictions
             obstacle = NO_OPTIMUM
     if obstacle:
         final = replace(state, gap=np.nan, reason=check_convergence(obstacle=obstacle))
@@ -312,11 +322,14 @@ def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) ->
 
 
 def _compute_flat_direction(state: SolverState, hessian: Array) -> Array | None:
-    """Return the component of the solution along flat directions, multiplied by `_FAR`.
+    """Return a long step in the direction in which the coefficients may be diverging.
 
-    `hessian` is taken at the solution, in coordinates where the curvature was about 1 at the start
-    of the fit. If the solution has no such component, the result is None for a converged fit. An
-    unconverged fit may be diverging in any direction, so its whole point is used.
+    The step is `_FAR` times the solution's component along the directions with almost no
+    curvature. If there is no such component, the result is None for a converged fit. An
+    unconverged fit may be diverging in any direction, so `_FAR` times its solution is returned.
+
+    `hessian` is evaluated at the solution. It is scaled so that the curvature was about 1 at the
+    start of the fit.
     """
     point = state.point
     with single_threaded_blas():
@@ -331,10 +344,10 @@ def _compute_flat_direction(state: SolverState, hessian: Array) -> Array | None:
 
 
 def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState, str]:
-    """Increase the gap of a fit by the effect of rounding its coefficients and intercept.
+    """Add the effect of rounding the coefficients and intercept to a fit's optimality gap.
 
-    Returns the updated solver state, and advice to show if the gap is too large. The advice names
-    the responsible columns, taken from `names`, if they can be identified.
+    Returns the updated solver state and a message. The message tells the user what to do if the gap
+    is too large. If particular columns are responsible, it names them, using `names`.
     """
     problem, state = outcome.problem, outcome.state
     summary, penalty = problem.summary, problem.penalty
@@ -345,8 +358,9 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
         advice = f"column {column!r} is too small to be squared: multiply it by a large number"
         return replace(state, gap=np.nan), advice
     coef, intercept = problem.coefficients(state.point)
-    # A score includes the intercept and each coefficient times its feature's mean. If a feature or
-    # the target has a large mean, these terms are large and nearly cancel, which loses precision.
+    # A raw prediction includes the intercept, and each coefficient times its feature's mean. If a
+    # feature or the target has a large mean, these terms are large and nearly cancel each other,
+    # which loses precision.
     parts = np.abs(np.column_stack([coef * summary.mean, intercept]))
     error = 2.0 * _EPS * float(np.linalg.norm(parts.sum(axis=1)))
     steepness = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
@@ -418,9 +432,10 @@ def _sum_terms(
     loss: ExpectedHessian | LikelihoodConstant,
     order: int,
 ) -> Statistics:
-    """Compute the sums with an intercept column even if the model has no intercept.
+    """Sum `loss` and its derivatives over all rows, always including an intercept column.
 
-    The gradient entry of this column of ones is the plain sum of the loss's derivatives.
+    The gradient entry for this column of ones is the plain sum of `LossTerms.gradient` over the
+    rows. Callers need that sum even if the model has no intercept.
     """
     request = problem.request(Ask(point, order))
     theta = request.theta

@@ -34,12 +34,12 @@ class Newton(Minimiser[LineState]):
 
     goal: Goal
     name: str = "newton"
-    # Whether to stop as soon as the bound on the gap after the next step meets the tolerance, even
-    # if the bound at the current point does not. This saves the last evaluation, but the result is
-    # less accurate.
+    # If True, stop as soon as the point after the next step is proven to be within the tolerance
+    # of the optimum, even if the current point is not. This saves the last evaluation, but the
+    # result is less accurate.
     stops_early: bool = False
-    # Limit on how much one coordinate's step may change a score. Without it, the coefficient of a
-    # rare category whose targets are badly predicted would overshoot by far.
+    # The most that a step in one coordinate may change any row's raw prediction. Without this
+    # limit, the coefficient of a rare, badly predicted category would overshoot by far.
     reach: float = np.inf
 
     def start(self, point: Array) -> LineState:
@@ -59,7 +59,9 @@ class Newton(Minimiser[LineState]):
         accepted = accepted.with_direction(newton.direction, slope, full_step(value, slope))
         is_quadratic = goal.self_concordance == 0.0
         is_rounding = is_negligible(value, decrease)
-        # A piecewise quadratic loss can keep decreasing beyond the current piece.
+        # A negligible predicted decrease normally means that this is the optimum. The exception is
+        # a piecewise quadratic loss (infinite `self_concordance`), which may fall further on
+        # another piece.
         is_exact = is_rounding and bool(np.isfinite(goal.self_concordance))
         if newton.gap <= goal.tol or is_exact:
             is_better = newton.gap_after <= newton.gap
@@ -74,13 +76,13 @@ class Newton(Minimiser[LineState]):
                 gap=newton.gap_after,
                 n_iter=accepted.n_iter + 1,
             )
-        # For a quadratic, further rounds act as iterative refinement. They continue only while the
-        # Newton decrement falls quickly.
+        # One step solves a quadratic, so later steps only correct rounding errors. They stop
+        # helping once the predicted decrease no longer shrinks by a factor of 4 per step.
         is_refined = bool(np.isfinite(state.value)) and slope < 0.25 * state.slope
-        # With nearly collinear features, rounding errors in the gradient alone produce small
-        # predicted decreases.
+        # A small predicted decrease may be spurious: with nearly collinear features, rounding
+        # errors in the gradient are enough to produce one.
         is_noise = is_rounding or (decrease <= goal.tol * value and slope < state.slope)
-        # Such a small objective means a perfect fit up to rounding, or that no minimiser exists.
+        # An objective near zero means that the fit is perfect, or that no minimiser exists.
         is_vanishing = value <= goal.vanishing
         is_exact |= is_refined and (is_quadratic or is_noise)
         is_exact |= is_vanishing and bool(np.isfinite(newton.gap))
@@ -89,7 +91,7 @@ class Newton(Minimiser[LineState]):
         return accepted if accepted.reason else self._limit_step(accepted, evaluation)
 
     def _limit_step(self, state: LineState, evaluation: Evaluation) -> LineState:
-        """Clip the coordinates of the direction that would change a score by more than `reach`.
+        """Clip each coordinate's step so that it changes no raw prediction by more than `reach`.
 
         The direction is left unchanged if clipping would lose at least half of the predicted
         decrease, as happens with nearly collinear features.
@@ -109,10 +111,10 @@ class Newton(Minimiser[LineState]):
 class SampleNewton(Newton):
     """Newton's method on a subsample, to compute a warm start for another solver.
 
-    The subsample's sums are not scaled up to all rows, and the stronger ridge penalty
-    `goal.convexity` replaces the problem's own. With a weak penalty, categories that are rare in
-    the subsample would get huge coefficients, and Newton's method on all rows would need many steps
-    to recover.
+    The loss is summed over the subsample only, without scaling it up to the full data. The
+    problem's penalty is replaced by a stronger ridge penalty, `goal.convexity`. With a weak
+    penalty, categories that are rare in the subsample would get huge coefficients, and Newton's
+    method on all rows would need many steps to recover.
     """
 
     fraction: float  # fraction of the rows in the subsample
@@ -141,13 +143,14 @@ class SampleNewton(Newton):
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
 
 
-# Near the optimum, a Newton step at least halves the gradient norm. If a step fails to do so while
-# the predicted relative decrease is at most `_NEAR_OPTIMUM`, the gradients are too noisy to go on.
+# The solver counts as near the optimum once the predicted relative decrease is at most this value.
+# There, a Newton step should at least halve the gradient norm. If it does not, the gradients are
+# too noisy to make further progress.
 _NEAR_OPTIMUM = 1e-3
 # `ResidualNewton` gives up if backtracking takes the step size below this.
 _MIN_STEP_SIZE = 1 / 16
-# Eigenvalues below this fraction of the largest one are artefacts of rounding or of the trimmed
-# mean.
+# Eigenvalues of the Hessian are raised to at least this fraction of the largest one. Smaller ones
+# are artefacts of rounding, or of combining Hessians with a trimmed mean.
 _EIGENVALUE_FLOOR = 1e-10
 
 
@@ -162,8 +165,8 @@ class ResidualState(LineState):
 class ResidualNewton(Minimiser[ResidualState]):
     """Newton's method that accepts a step if it reduces the norm of the gradient.
 
-    It never compares objective values and does not bound the gap. It stops when the predicted
-    relative decrease is below ``goal.tol``, or when the gradients are too noisy.
+    It never compares objective values, and gives no bound on the distance to the optimum. It stops
+    when the predicted relative decrease is below ``goal.tol``, or when the gradients are too noisy.
     """
 
     goal: Goal
@@ -200,7 +203,8 @@ class ResidualNewton(Minimiser[ResidualState]):
 
 NO_SCALE = "the scale falls to zero: too many rows lie exactly on one plane"
 
-# One step may multiply or divide the scale by at most these factors.
+# One step may multiply the residual scale (sigma) by at most `_MAX_GROWTH`, or divide it by at most
+# `_MAX_SHRINKAGE`.
 _MAX_GROWTH = 10.0
 _MAX_SHRINKAGE = 1e4
 
@@ -220,13 +224,15 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
     weights s, residuals r, the scale :math:`\sigma` and the Huber function h.
     """
 
-    goal: Goal  # describes all coordinates but the last, which is the scale
+    # The stopping criterion and problem constants. Its arrays cover only the coefficients, and not
+    # the residual scale, which is the last coordinate of each point.
+    goal: Goal
     threshold: float  # threshold of the Huber function h, at least 1
     name: str = "perspective-newton"
 
     def start(self, point: Array) -> PerspectiveNewtonState:
-        # Below this fraction of the initial scale, the objective equals the absolute-error
-        # objective to 7 digits.
+        # The solver stops if the residual scale falls to 1e-7 of its initial value. By then, the
+        # Huber objective agrees with the absolute-error objective to 7 digits.
         least = 1e-7 * float(point[-1])
         return PerspectiveNewtonState(point, direction=np.zeros_like(point), least_scale=least)
 
@@ -234,7 +240,7 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         return Ask(state.trial, 2)
 
     def tell(self, state: PerspectiveNewtonState, evaluation: Evaluation) -> PerspectiveNewtonState:
-        """Accept the trial point and minimise the local model there, or backtrack."""
+        """Accept the trial point and compute the next search direction, or backtrack."""
         if (shorter := backtrack(state, evaluation.value)) is not None:
             return shorter
         value, scale = evaluation.value, float(state.trial[-1])
@@ -242,16 +248,16 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         gap, slope = self._bound_gap(scale, evaluation, newton), evaluation.gradient @ direction
         accepted = state.accept(state.trial, value, gap=relative_gap(value, gap, gap))
         accepted = accepted.with_direction(direction, float(slope))
-        # The bound on the gap shrinks with the step's length, but the decrease with its square. So
-        # after the decrease has fallen below rounding error, one more step still tightens the
-        # bound. Stop only if both the last and the next decrease are negligible.
+        # The bound on the optimality gap is proportional to the step's length, while the decrease
+        # is proportional to its square. A step with a negligible decrease can therefore still
+        # tighten the bound. So stop only if both the last and the next decrease are negligible.
         is_noise = is_negligible(value, max(-accepted.slope, -state.slope))
         is_exact = bool(np.isfinite(state.value)) and is_noise
         obstacle = NO_SCALE if scale <= state.least_scale else ""
         return self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
 
     def _minimise_model(self, scale: float, evaluation: Evaluation) -> tuple[Array, Array | None]:
-        """Return the direction to the minimiser of the local model, and the plain Newton step.
+        """Return the step that minimises a local model of the objective, and the Newton step.
 
         The Newton step is None if the Hessian is singular and the gradient is not in its range.
         """
@@ -275,8 +281,9 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
         if curvature > 0.0 and np.linalg.norm(residual) <= 1e-9 * size:
             change = -drift / curvature
             newton = np.append(at_fixed_scale - change * per_scale, change)
-        # With ``ratio = old scale / new scale``, the model is ``constant / ratio + square * ratio``
-        # plus a fixed term. Its minimum is at ``ratio = sqrt(constant / square)``.
+        # As a function of ``ratio = old scale / new scale``, the objective is approximately
+        # ``constant / ratio + square * ratio`` plus a fixed term. The minimum of that expression
+        # is at ``ratio = sqrt(constant / square)``.
         constant = (
             scale * drift + 0.5 * scale**2 * curvature + 0.5 * float(gradient @ at_fixed_scale)
         )
@@ -301,10 +308,10 @@ class PerspectiveNewton(Minimiser[PerspectiveNewtonState]):
 
 # -- quantile regression --------------------------------------------------------------------------
 
-# Range of the factor by which the smoothing width shrinks from one stage to the next.
+# Each stage multiplies the smoothing width of the quantile loss by a factor in this range.
 _MIN_WIDTH_RATIO, _MAX_WIDTH_RATIO = 0.1, 0.6
-# A failed stage is retried with a larger width only if that width is below this fraction of the
-# previous stage's width.
+# If shrinking the smoothing width makes a step fail, the solver retries with a width closer to the
+# previous one. It stops retrying once the ratio of new to previous width reaches this value.
 _MAX_RETRY_RATIO = 0.9
 _RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative residual norm
 
@@ -317,20 +324,23 @@ class SmoothingState(LineState):
     gives a *vertex*: a candidate for the exact solution of the linear programme.
     """
 
-    anchor: Array  # minimiser at the previous width
-    end: Array  # vertex extrapolated from `anchor`
-    vertex: Array  # most recently extrapolated vertex
+    anchor: Array  # minimiser of the objective at the previous smoothing width
+    end: Array  # result of extrapolating `anchor` to a smoothing width of zero
+    # The latest candidate for the exact solution, extrapolated to a smoothing width of zero.
+    vertex: Array
     is_at_vertex: bool = False  # whether the next evaluation is at `vertex`
-    best: Array  # vertex with the lowest objective so far
+    best: Array  # the `vertex` that has had the lowest objective so far
     best_value: float = np.inf
     lower: float = 0.0  # lower bound on the optimal objective
     first_width: float
-    metric: Array  # Hessian at the previous width, which regularises a singular Hessian
-    cut: float = _MIN_WIDTH_RATIO  # ratio of the next width to the current one
+    # The Hessian at the previous smoothing width. It is used to regularise the current Hessian if
+    # that is singular.
+    metric: Array
+    cut: float = _MIN_WIDTH_RATIO  # ratio of the next smoothing width to the current one
 
     @property
     def narrowing(self) -> float:
-        """The ratio of the initial width to the current one."""
+        """The ratio of the initial smoothing width to the current one."""
         return self.first_width / float(self.point[-1])
 
 
@@ -338,17 +348,21 @@ class SmoothingState(LineState):
 class SmoothingNewton(Minimiser[SmoothingState]):
     r"""Minimises :math:`\sum_i s_i \rho(r_i) + l^T |x|`, where :math:`\rho` is the pinball loss.
 
-    The loss has a kink at a residual of zero. The kink is smoothed over a shrinking width until the
-    exact optimum, a vertex of a linear programme, can be computed. A row is *in the kink* if its
-    residual lies in the smoothed region; only such rows have curvature. See `docs/solvers.md`.
+    The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a
+    region around zero. The *width* of this smoothed region shrinks in stages, until the exact
+    optimum can be computed. Only rows whose residuals lie in the region contribute to the Hessian;
+    names in the code call these rows "in the kink". See `docs/solvers.md`.
     """
 
-    goal: Goal  # describes all coordinates but the last, which is the width
+    # The stopping criterion and problem constants. Its arrays cover only the coefficients, and not
+    # the smoothing width, which is the last coordinate of each point.
+    goal: Goal
     l1_weights: Array  # L1 weights of the coordinates, shape (q,)
     quantile: float
     weight: float  # sum of the sample weights s
     n_rows: int  # number of rows in the training data
-    mean_row: Array  # weighted mean of the rows, in solver coordinates, shape (q,)
+    # Weighted mean of each column of X, scaled as the solver sees it, shape (q,).
+    mean_row: Array
     name: str = "smoothing-newton"
 
     def start(self, point: Array) -> SmoothingState:
@@ -364,13 +378,13 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         )
 
     def ask(self, state: SmoothingState) -> Ask:
-        """Ask for the objective at the vertex, or for the Hessian at the next trial point."""
+        """Ask for the objective at a candidate solution, or for the Hessian at the trial point."""
         if state.is_at_vertex:
             return Ask(state.vertex, 1)
         return Ask(state.trial, 2, self._row_fraction(state.narrowing))
 
     def tell(self, state: SmoothingState, evaluation: Evaluation) -> SmoothingState:
-        """Check an evaluated vertex, or accept the trial point and take a step, or backtrack."""
+        """Check a candidate solution if one was evaluated; otherwise take a step or backtrack."""
         if state.is_at_vertex:
             return self._check_vertex(state, evaluation)
         first = not np.isfinite(state.value)
@@ -401,34 +415,36 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         is_last = state.n_iter + int(not first) >= self.goal.max_iter
         is_sample = self._row_fraction(state.narrowing) < 1.0
         rows_in_kink = self._rows_in_kink(state, hessian, minimiser)
-        # On small data a pass is cheap, so the width always shrinks as fast as allowed. On large
-        # data, choose `cut` to keep two rows per nonzero coordinate within the next smoothing
-        # width, because fewer rows do not determine the minimiser.
+        # `cut` is the factor by which the smoothing width shrinks next. On small data a pass is
+        # cheap, so the smallest factor is always used. On large data, the smoothed region should
+        # keep two residuals per nonzero coordinate, because fewer do not determine the minimiser.
         has_many = self._row_fraction(1.0) < 1.0
         widest = _MAX_WIDTH_RATIO if has_many else _MIN_WIDTH_RATIO
         cut = float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, widest))
         regulariser = state.metric
         if settled:
-            # A narrow kink has few rows but a large curvature, which would make regularised steps
-            # too short to reach the rows outside it. So scale the Hessian down to a mean diagonal
-            # of at most 1, which is about its size at the initial width.
+            # Save this Hessian to regularise the next stage. A small smoothing width makes the
+            # Hessian large, and regularised steps would be too short to bring new residuals into
+            # the smoothed region. So scale it down to a mean diagonal of at most 1, which is about
+            # its size at the initial width.
             regulariser = hessian / max(float(np.diagonal(hessian).mean()), 1.0)
         elif is_flat:
-            # The model was unbounded, so weaken the regulariser to allow a longer next step.
+            # The quadratic approximation had no minimum. Weaken the regulariser, so that the next
+            # step can be longer.
             regulariser = 0.25 * regulariser
         lower = state.lower if is_sample else max(state.lower, value + smoothing - remaining)
         accepted = state.accept(
             state.trial,
             value,
-            # The vertex gets a width so small that its loss is effectively unsmoothed.
+            # Append a tiny smoothing width, so that this point is evaluated with the exact loss.
             vertex=np.append(vertex, 1e-15 * state.first_width),
             is_at_vertex=settled or is_last,
             lower=lower,
             metric=regulariser,
             cut=cut,
         ).with_direction(np.append(direction, 0.0), slope)
-        # `is_high` predicts that the objective at the vertex would miss the tolerance. Evaluating
-        # the vertex would then be wasted, and a rough minimiser suffices to start the next width.
+        # `is_high` predicts that the candidate solution `vertex` would miss the tolerance. In that
+        # case it is not worth evaluating, and a rough minimiser suffices to start the next stage.
         is_high = 0.6 * smoothing**2 > 2.0 * self.goal.tol * (value + smoothing) ** 2
         is_far = is_high and has_many and rows_in_kink >= 4.0
         is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
@@ -437,25 +453,33 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         return accepted
 
     def _row_fraction(self, narrowing: float) -> float:
-        """Return the fraction of the rows to evaluate so that enough of them fall in the kink."""
-        # Use 300 rows per coordinate at the initial width. Evaluating more than half of the rows
-        # costs nearly as much as evaluating all of them.
+        """Return the fraction of the rows to evaluate, which grows as the smoothing width shrinks.
+
+        The aim is to keep enough residuals in the smoothed region of the loss. `narrowing` is the
+        ratio of the initial width to the current one.
+        """
+        # Use 300 rows per coordinate at the initial smoothing width. If that comes to more than
+        # half of the rows, use them all, since the cost is nearly the same.
         fraction = 300 * len(self.l1_weights) * narrowing / self.n_rows
         return fraction if fraction <= 0.5 else 1.0
 
     def _rows_in_kink(self, state: SmoothingState, hessian: Array, minimum: Array) -> float:
-        """Estimate the number of rows in the kink per nonzero coordinate."""
+        """Estimate how many residuals lie in the smoothed region of the loss.
+
+        The count is divided by the number of coordinates that are nonzero or unpenalised.
+        """
         diagonal = np.diagonal(hessian)
         present = diagonal > 0.0
         if not present.any():
             return np.inf
-        # Coordinates are scaled so that the Hessian's diagonal is about 1 at the initial width.
+        # Coordinates are scaled so that the Hessian's diagonal is about 1 at the initial smoothing
+        # width. The diagonal is proportional to the number of smoothed residuals over the width.
         in_kink = self.n_rows * float(diagonal[present].mean()) / state.narrowing
         n_moving = int(np.count_nonzero((minimum != 0.0) | (self.l1_weights == 0.0)))
         return in_kink / max(n_moving, 1)
 
     def _check_vertex(self, state: SmoothingState, evaluation: Evaluation) -> SmoothingState:
-        """Stop at the best vertex so far, or continue with a smaller width."""
+        """Record a candidate solution, then stop at the best one or reduce the smoothing width."""
         if evaluation.value < state.best_value:
             state = replace(state, best=state.vertex, best_value=evaluation.value)
         value = state.best_value
@@ -463,8 +487,8 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         gap = relative_gap(value, remaining, remaining)
         is_vanishing = value <= self._vanishing(state)
         if is_vanishing:
-            # In a perfect fit the objective is pure rounding error, so measure the gap relative to
-            # the initial objective.
+            # In a perfect fit the objective is pure rounding error, so measure the distance from
+            # the optimum relative to the initial objective instead.
             gap = min(gap, remaining / (self.weight * state.first_width))
         is_narrow = state.cut * float(state.point[-1]) <= 1e-12 * state.first_width
         state, obstacle = replace(state, gap=gap), STALLED if is_narrow else ""
@@ -474,7 +498,7 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         return replace(state, point=state.best, value=value)
 
     def _narrow(self, state: SmoothingState) -> SmoothingState:
-        """Start the next stage at a smaller width, on the line towards the vertex."""
+        """Reduce the smoothing width, and move towards `state.vertex` in the same proportion."""
         state = replace(state, anchor=state.point, end=state.vertex)
         return self._restart(state, state.cut)
 
@@ -483,10 +507,11 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         return 1e-13 * self.weight * state.first_width
 
     def _restart(self, state: SmoothingState, fraction: float) -> SmoothingState:
-        """Restart at `fraction` times the width of `state.anchor`, the previous stage's minimiser.
+        """Restart the stage with a smoothing width of `fraction` times the previous stage's width.
 
-        The new point lies on the line from `state.anchor` to the vertex `state.end`. If a step from
-        there fails, too few rows are in the kink, and `tell` retries with a larger fraction.
+        The starting point is interpolated between the previous minimiser, `state.anchor`, and its
+        extrapolation to width zero, `state.end`. If a step from there fails, too few residuals lie
+        in the smoothed region of the loss, and `tell` retries with a larger fraction.
         """
         point = state.end + fraction * (state.anchor - state.end)
         state = replace(state, point=point, value=np.inf, is_at_vertex=False)
@@ -495,10 +520,10 @@ class SmoothingNewton(Minimiser[SmoothingState]):
     def _minimise(
         self, current: Array, inner: Evaluation, regulariser: Array
     ) -> tuple[Array, bool]:
-        """Return the minimiser of the quadratic model, and whether it had to be regularised.
+        """Return the minimiser of the quadratic approximation, and whether it was regularised.
 
-        With too few rows in the kink the model is unbounded below, so `regulariser` is added to its
-        Hessian.
+        If too few residuals lie in the smoothed region of the loss, the approximation has no
+        minimum. In that case, `regulariser` is added to its Hessian.
         """
         hessian, gradient = cast("Array", inner.hessian), inner.gradient
         minimiser = self._minimise_model(hessian, current, gradient)
@@ -516,7 +541,7 @@ class SmoothingNewton(Minimiser[SmoothingState]):
     def _extrapolate(
         self, minimum: Array, width: float, hessian: Array, cross_terms: Array
     ) -> Array:
-        """Extrapolate the minimiser at this width to width zero."""
+        """Extrapolate linearly from the minimiser at smoothing width `width` to width zero."""
         end = minimum.copy()
         moving = np.flatnonzero((minimum != 0.0) | (self.l1_weights == 0.0))
         part = hessian[np.ix_(moving, moving)]
@@ -524,10 +549,11 @@ class SmoothingNewton(Minimiser[SmoothingState]):
         return end
 
     def _bound_remaining(self, current: Array, inner: Evaluation, width: float) -> float:
-        """Bound the remaining decrease of the objective, given the subgradient at this point."""
+        """Return an upper bound on how much further the smoothed objective can fall."""
         steepest = max(self.quantile, 1.0 - self.quantile)
         value = inner.value + 0.5 * width * self.weight * steepest**2
-        # `errors` bounds the weighted sum of absolute residuals here plus that sum at the optimum.
+        # `errors` is an upper bound on S(current point) + S(optimum), where S is the weighted sum
+        # of absolute residuals.
         errors = 2.0 * value / min(self.quantile, 1.0 - self.quantile)
         least = least_subgradient(current, inner.gradient, self.l1_weights)
         if not self.l1_weights.any():
@@ -543,7 +569,8 @@ class SmoothingNewton(Minimiser[SmoothingState]):
             float(np.max(np.abs(least) / weights, where=~is_free, initial=0.0)) * 2.0 * value
         )
         if is_free.any():
-            # The error of the intercept is bounded in terms of the mean error of the scores.
+            # `far` bounds the intercept's distance from its optimum. It adds the mean absolute
+            # residuals to the most that the other coefficients can shift the mean prediction.
             mean = np.abs(self.mean_row)
             far = errors / self.weight + float(np.max(mean * reach, initial=0.0))
             remaining += float(np.sum(np.abs(least[is_free]) * far / mean[is_free]))

@@ -28,32 +28,40 @@ ROUNDING = 8.0 * float(np.finfo(np.float64).eps)
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """The stopping criterion, and the problem constants that are needed to bound the gap."""
+    """The stopping criterion, and the constants needed to bound the gap (objective - optimum)."""
 
     tol: float  # target for the relative gap, (objective - optimum) / |objective|
     max_iter: int  # maximum number of accepted steps
-    self_concordance: float  # constant of the loss; see `Loss.self_concordance`
-    # Upper bounds on the absolute values of a row's entries, in solver coordinates, shape (q,).
+    # Limits how fast the curvature of the loss can change; see `Loss.self_concordance`. It is 0 for
+    # a quadratic loss, and inf if there is no limit.
+    self_concordance: float
+    # For each column of X, scaled as the solver sees it, an upper bound on the absolute values.
+    # Shape (q,).
     row_extent: Array
-    convexity: Array  # strong convexity: a global diagonal lower bound on the Hessian, shape (d,)
+    # Strong convexity: at every point, the Hessian is at least ``diag(convexity)``. Shape (d,).
+    convexity: Array
     smoothness: float = np.inf  # global upper bound on the Hessian's eigenvalues
-    # An unpenalised objective below this value counts as zero. It may then have no minimiser.
+    # Without a penalty, an objective below this value counts as zero. Such a problem may have no
+    # minimiser, for example if the classes are separable.
     vanishing: float = 0.0
-    # If the minimiser is not unique, the solver returns the one of minimum norm after the
-    # coordinates are multiplied by these weights, shape (d,).
+    # If the minimiser is not unique, the solver returns the x with the smallest norm of
+    # ``norm_weights * x``. Shape (d,).
     norm_weights: Array | float = 1.0
     target_square: float = 0.0  # value of a squared loss when all predictions are zero
-    # Basis of the directions that change no prediction because features are collinear.
-    # Shape (d, m).
+    # With collinear features, the coefficients can move in some directions without changing any
+    # prediction. This is a basis of those directions, shape (d, m).
     null: Array | None = None
-    # A first-order method may also stop once the penalty's strong convexity certifies this relative
-    # gap; see `is_gap_certified`. 0 disables this criterion.
+    # A second tolerance, for first-order methods. They may also stop once the penalty's strong
+    # convexity proves that the relative gap is this small; see `is_gap_certified`. 0 disables it.
     tol_by_penalty: float = 0.0
-    # With sparse rows, these two give tighter bounds on how much a step can change a score.
+    # For sparse X, `n_stored` and `implied_extent` give tighter bounds on how much a step can
+    # change a raw prediction.
     n_stored: int | None = None  # maximum number of stored entries in a row
-    # Upper bounds on the absolute values of the entries that a row does not store, shape (q,).
+    # For each column of sparse X, the absolute value that a zero has after centring and scaling.
+    # Shape (q,).
     implied_extent: Array | float = 0.0
-    offsets: Array | None = None  # see `Problem.offsets`
+    # The scaled feature means, if the features are not centred; see `Problem.offsets`.
+    offsets: Array | None = None
 
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
@@ -102,13 +110,17 @@ class Goal:
 
 @dataclass(frozen=True)
 class SolverState:
-    """State common to all solvers. Its field names, and a subclass's, are checkpoint keys."""
+    """State common to all solvers.
+
+    Checkpoints use the field names of this class and its subclasses as keys.
+    """
 
     point: Array  # best point so far, and the result once the solver has stopped, shape (d,)
-    # Objective at `point`. If the last step was not evaluated, this is the value that the quadratic
-    # model predicts.
+    # The objective at `point`. If the solver took its last step without evaluating the result,
+    # this is an estimate from the quadratic approximation.
     value: float = np.inf
-    gap: float = np.nan  # upper bound on the relative gap at `point`; nan if none is known
+    # Upper bound on (objective - optimum) / |objective| at `point`; nan if none is known.
+    gap: float = np.nan
     n_iter: int = 0  # number of accepted steps
     reason: str = ""  # why the solver has stopped; empty while it runs
     initial: float = np.inf  # objective at the starting point, on all rows or on a subsample
@@ -123,7 +135,10 @@ class SolverState:
         return max(abs(self.value), ROUNDING * abs(self.initial))
 
     def accept(self, point: Array, value: float, **changes: Any) -> Self:
-        """Move to `point`, whose objective is `value`. The starting point is not an iteration."""
+        """Move to `point`, whose objective is `value`.
+
+        This counts as an iteration, unless `point` is the starting point.
+        """
         is_first = not np.isfinite(self.value)
         initial = value if is_first else self.initial
         n_iter = self.n_iter + int(not is_first)
@@ -183,8 +198,8 @@ def full_step(value: float, slope: float) -> float:
 def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L | None:
     """Shrink the step size if the trial point fails the Armijo test; return None if it passes.
 
-    The starting point of a fit always passes. A non-monotone line search passes a `ceiling`, which
-    replaces the objective at `point` as the reference value of the test.
+    The starting point of a fit is always accepted. For a non-monotone line search, give a
+    `ceiling`: `trial_value` is then compared with it, instead of with the current objective.
     """
     start, slope, step = state.value if ceiling is None else ceiling, state.slope, state.step
     if not np.isfinite(state.value) or is_descent(start, slope, step, trial_value):
@@ -193,7 +208,8 @@ def backtrack(state: L, trial_value: float, ceiling: float | None = None) -> L |
     if not np.isfinite(trial_value):
         step = shortest
     elif (curvature := trial_value - start - step * slope) > 0.0:
-        # Take the minimiser of the interpolating parabola, within the safeguards.
+        # Fit a parabola along the search direction and take its minimiser, clipped to between 0.1
+        # and 0.5 times the previous step.
         step = float(np.clip(-0.5 * slope * step**2 / curvature, shortest, longest))
     else:
         step = longest

@@ -1,8 +1,8 @@
 """Proximal Newton and proximal L-BFGS methods for objectives with an L1 penalty.
 
-Most coordinates are zero at the optimum. So with many features, the Hessian is restricted to an
-active set: the terms that are nonzero or likely to become so. The full gradient shows which terms
-are missing from this set.
+Most coefficients are zero at the optimum. So with many features, the Hessian is computed only for
+an active set: the coefficients that are nonzero or likely to become so. The gradient is computed
+for all coefficients, and shows which ones should join the set.
 
 `MeanProducts` solves least squares along a whole regularisation path.
 """
@@ -39,9 +39,11 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-NARROW_TERMS = 150  # up to this many terms, a full Hessian costs little more than a gradient
+# With up to this many coefficients per output, a full Hessian costs little more than a gradient.
+NARROW_TERMS = 150
 _GRADIENT_RTOL = 1e-13  # rounding error of a gradient, relative to its largest summand
-# Rounding in sums over many rows can make a gradient exceed its L1 weight by this fraction.
+# A gradient entry that should equal its L1 weight can exceed it by this fraction, because of
+# rounding errors in sums over many rows.
 _TIGHT = 1e-12
 # If the largest alpha of a path is below this value, scikit-learn uses this value for all alphas.
 _LEAST_ALPHA = float(np.finfo(np.float64).resolution)
@@ -51,9 +53,11 @@ _LEAST_ALPHA = float(np.finfo(np.float64).resolution)
 class ProximalNewtonState(LineState):
     """State of `ProximalNewton`."""
 
-    terms: NDArray[np.intp]  # active set: the sorted terms that the Hessian is restricted to
+    # The active set: the sorted indices of the coefficients for which the Hessian is computed.
+    terms: NDArray[np.intp]
     known: Array | None = None  # cached Hessian, if the objective is quadratic
-    margin: float = 0.0  # amount added to all L1 weights in the current stage
+    # Extra L1 weight that is applied while solving a subsample, to offset the sampling noise.
+    margin: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -61,12 +65,13 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     """Proximal Newton method with backtracking, and an active set if there are many features."""
 
     goal: Goal
-    # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients and Hessians
-    # do not. Shape (d,).
+    # The L1 penalty's weight for each coordinate, shape (d,). In an `Evaluation`, the value
+    # includes this penalty, but the gradient and the Hessian do not.
     l1_weights: Array
     curvature: Array  # global upper bounds on the diagonal of the loss's Hessian, shape (d,)
     n_rows: int  # number of rows in the training data
-    # Fraction of the rows in each stage, ending with 1.
+    # The solver runs in stages on growing subsamples. These are their fractions of the rows; the
+    # last one is 1.
     fractions: tuple[float, ...] = (1.0,)
     # Whether the Hessian is restricted to an active set. This requires a loss with one output.
     is_screened: bool = False
@@ -77,10 +82,11 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
 
     @classmethod
     def from_problem(cls, problem: Problem, tol: float, max_iter: int) -> Self:
-        """Build the solver, with screening for many features and a subsample for many rows."""
+        """Build the solver. It uses an active set if X is wide, and a subsample if X is tall."""
         goal, n_rows = Goal.from_problem(problem, tol, max_iter), problem.summary.n_rows
         is_screened = problem.n_terms > NARROW_TERMS and problem.loss.n_outputs == 1
-        # Only a bound on the curvature can prove that features outside the active set stay at zero.
+        # An active set needs a loss with bounded curvature. Otherwise we cannot prove that the
+        # coefficients outside the set are zero at the optimum.
         is_screened &= problem.loss.hessian_bound < np.inf
         fraction = max(0.02, 20_000 / n_rows)
         # One full Hessian determines a quadratic objective, so a subsample would only add a round.
@@ -110,7 +116,7 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         return Ask(state.trial, 2, state.share, terms=terms)
 
     def tell(self, state: ProximalNewtonState, evaluation: Evaluation) -> ProximalNewtonState:
-        """Accept the trial point and minimise the local model there, or backtrack."""
+        """Accept the trial point and compute the next search direction, or backtrack."""
         if state.known is not None:
             evaluation = replace(evaluation, hessian=state.known)
         point, is_last = state.trial, state.share == 1.0
@@ -132,9 +138,10 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     def _choose_direction(
         self, state: ProximalNewtonState, evaluation: Evaluation, uncertified: NDArray[np.bool_]
     ) -> ProximalNewtonState:
-        """Minimise the local model at an accepted point, and choose the next active set.
+        """Compute the proximal Newton step at an accepted point, and choose the next active set.
 
-        `uncertified` marks the coordinates that the bound on the gap does not cover.
+        `uncertified` marks the coordinates whose optimality conditions `_bound_gap` could not
+        verify.
         """
         point, l1_weights, is_last = state.point, self._weights(state), state.share == 1.0
         hessian, gradient = cast("Array", evaluation.hessian), evaluation.gradient
@@ -149,8 +156,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         direction = minimiser - point
         change = float(l1_weights @ (np.abs(minimiser) - np.abs(point)))
         slope = float(gradient @ direction) + change
-        # A coordinate whose gradient ties with its L1 weight can only be certified very close to
-        # the optimum, so it gets one more step even if the objective has stopped changing.
+        # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
+        # close to the optimum. So take one more step even if the objective has stopped changing.
         needs_step = bool(uncertified[active].any()) and not is_negligible(
             state.value, -state.slope
         )
@@ -160,8 +167,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
             return self._finish(state, evaluation, minimiser)
         is_stationary = is_negligible(state.value, -slope)
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
-        # If the point is already optimal on the active set, certifying it requires adding the
-        # uncertified coordinates too.
+        # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
+        # the point is optimal on the active set, coordinates not yet proven optimal qualify too.
         candidates = (excess > self._rounding(l1_weights, state.value)) | (
             uncertified & is_stationary
         )
@@ -178,7 +185,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         state = self.goal.check(
             state, is_exact=is_stationary and is_last and not (is_missing or needs_step)
         )
-        # A subsample is solved to a tenth of its statistical error.
+        # A subsample only approximates the full data. Move on to more rows once the predicted
+        # decrease is below a tenth of the error due to sampling.
         n_support = max(int(np.count_nonzero(minimiser)), 1)
         enough = 0.1 * n_support / self._n_sampled(state) * abs(state.value)
         if state.reason or is_last or is_missing or -slope > enough:
@@ -194,26 +202,26 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         return self.l1_weights if self.negative_weights is None else self.negative_weights
 
     def _rounding(self, l1_weights: Array, value: float) -> Array:
-        """Return the rounding error in the amount by which the gradient exceeds the L1 weights."""
+        """Return how far the gradient may exceed the L1 weights through rounding error alone."""
         if self.negative_weights is None:
             return _GRADIENT_RTOL * l1_weights
-        # Under a non-negativity constraint the weights may be zero, so add a term that scales with
-        # the objective.
+        # With a non-negativity constraint, the L1 weights may be zero. Add a term based on the
+        # objective, so that the tolerance stays positive.
         return _GRADIENT_RTOL * (l1_weights + float(np.sqrt(2.0 * abs(value))))
 
     def _weights(self, state: ProximalNewtonState) -> Array:
-        """Return the L1 weights of the current stage, including its margin."""
+        """Return the L1 weights, with `state.margin` added for the penalised coordinates."""
         return self.l1_weights + np.where(self._negative_weights > 0.0, state.margin, 0.0)
 
     def _coordinates(self, terms: NDArray[np.intp]) -> NDArray[np.intp]:
-        """Return the indices of the given terms' coordinates, ordered by output."""
+        """Return where the coefficients `terms` lie in the point, for each output in turn."""
         starts = np.arange(0, len(self.l1_weights), self._n_terms)
         return (starts[:, None] + terms).ravel()
 
     def _finish(
         self, state: ProximalNewtonState, evaluation: Evaluation, minimiser: Array
     ) -> ProximalNewtonState:
-        """Stop at the minimiser of a quadratic, unless rounding requires another round."""
+        """Stop at the minimiser of a quadratic objective, or refine it once if it is inaccurate."""
         hessian = cast("Array", evaluation.hessian)
         curved = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ curved)
@@ -255,8 +263,8 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
                 factor = self_concordant_gaps(change)[0] / change**2
             gap = decrement2 * factor + rounding
             moved[active] += direction @ rows
-        # Rounding may make the dual point infeasible. Allow for the increase in the gap from
-        # scaling that point back into the feasible set.
+        # Rounding errors may make the dual point slightly infeasible. Scaling it back into the
+        # feasible set would increase the duality gap, so add an allowance for that.
         gap += _GRADIENT_RTOL * abs(evaluation.value)
         excess = excess_over_weights(moved, self.l1_weights, negative_weights)
         slack = self._rounding(self.l1_weights, evaluation.value) - excess
@@ -264,7 +272,7 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
         uncertified[active] = slack[active] < 0.0
         # The one-hot columns of a categorical feature sum to one, so one column's gradient follows
         # from the others and may equal its L1 weight exactly. Accept an active coordinate whose
-        # gradient exceeds the weight by rounding error only, and widen the gap to match.
+        # gradient exceeds the weight only by rounding error, and add that error to the duality gap.
         is_tight = uncertified & (excess <= _TIGHT * self.l1_weights)
         if is_tight[active].any():
             uncertified[active] &= ~is_tight[active]
@@ -275,10 +283,10 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
     def _choose_terms(
         self, minimiser: Array, excess: Array, joining: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
-        """Return the next active set: the nonzero and unpenalised terms, plus some new ones.
+        """Return the next active set: the nonzero and unpenalised coefficients, plus new ones.
 
-        `joining` marks the candidates. Those whose gradient exceeds its L1 weight the most, as
-        given by `excess`, are added first.
+        `joining` marks the candidates for the set. `excess` is the amount by which each gradient
+        entry exceeds its L1 weight. Candidates with the largest excess are added first.
         """
         kept = (minimiser != 0.0) | (self._negative_weights == 0.0)
         new = np.flatnonzero(joining & ~kept)
@@ -294,14 +302,14 @@ class ProximalNewton(Minimiser[ProximalNewtonState]):
 class ProximalLBFGS(Minimiser[QuasiNewtonState]):
     """Proximal L-BFGS with backtracking.
 
-    A diagonal-plus-low-rank quasi-Newton matrix replaces the Hessian. The L1-penalised local model
-    can therefore be minimised in this process, with the time and memory of a few vectors. See
-    `docs/solvers.md`.
+    The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalised
+    quadratic subproblem can therefore be solved in this process, and needs only a few vectors of
+    memory. See `docs/solvers.md`.
     """
 
     goal: Goal
-    # L1 weights of the coordinates. Evaluated values include the L1 penalty; gradients do not.
-    # Shape (d,).
+    # The L1 penalty's weight for each coordinate, shape (d,). In an `Evaluation`, the value
+    # includes this penalty, but the gradient does not.
     l1_weights: Array
     name: str = "proximal-lbfgs"
 
@@ -312,7 +320,7 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         return Ask(state.trial, 1)
 
     def tell(self, state: QuasiNewtonState, evaluation: Evaluation) -> QuasiNewtonState:
-        """Accept the trial point and minimise the local model there, or backtrack."""
+        """Accept the trial point and compute the next search direction, or backtrack."""
         if (shorter := backtrack(state, evaluation.value)) is not None:
             # If the expected decrease is below rounding error, a failed line search means
             # convergence and not a bad direction.
@@ -321,7 +329,7 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         return self._choose_direction(state.accept_pair(evaluation, state.trial - state.point))
 
     def _choose_direction(self, state: QuasiNewtonState) -> QuasiNewtonState:
-        """Minimise the local model at an accepted point, or stop."""
+        """Compute the proximal quasi-Newton step at an accepted point, and check convergence."""
         point, gradient, value = state.point, state.gradient, state.value
         bound, has_free = self._bound_gap(state), bool(self._free.any())
         minimiser = minimise_compact_model(self._model(state), gradient, self.l1_weights, point)
@@ -331,8 +339,8 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         state = replace(state, gap=state.gap if has_free else bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
-        # With unpenalised coordinates, leave half of the tolerance for what `GapCertificate` adds
-        # to the bound.
+        # `bound` ignores the unpenalised coordinates. If there are any, `GapCertificate` later adds
+        # their contribution to the bound, so aim for only half of the tolerance here.
         size, is_exact = 0.5 if has_free else 1.0, state.n_idle > PATIENCE or slope >= 0.0
         return self.goal.check(state, bound, size, is_exact=is_exact)
 
@@ -342,11 +350,11 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
         return np.asarray((self.l1_weights == 0.0) & (self.goal.convexity == 0.0))
 
     def _bound_gap(self, state: QuasiNewtonState) -> float:
-        """Bound the relative gap as if the gradient were zero in the unpenalised coordinates."""
+        """Bound the relative optimality gap, assuming that unpenalised coordinates are optimal."""
         value, point = state.value, state.point
         gradient = np.where(self._free, 0.0, state.gradient)
-        # A step that zeroed the unpenalised entries of the gradient would change each other entry
-        # by up to about `slopes`. Assume that each change is in the unfavourable direction.
+        # Optimising the unpenalised coordinates would change each other entry of the gradient by
+        # up to about `slopes`. To be safe, assume that every such change makes the bound worse.
         slopes = float(np.abs(state.gradient - gradient).sum())
         gradient += slopes * np.sign(least_subgradient(point, gradient, self.l1_weights))
         gap = bound_decrease(point, gradient, self.l1_weights, self.goal.convexity, value)
@@ -363,8 +371,8 @@ class ProximalLBFGS(Minimiser[QuasiNewtonState]):
             diagonal[:] = float(change @ change) / curvature
             if np.any(change[active] != 0.0):
                 diagonal[active] = float(change[active] @ change[active]) / curvature
-        # Normalise each pair to s^T y = 1, so that pairs of very different lengths do not make
-        # `middle` ill-conditioned.
+        # Normalise each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
+        # very different lengths would make the matrix `middle` ill-conditioned.
         S, Y = steps / np.sqrt(products)[:, None], changes / np.sqrt(products)[:, None]
         lower, scaled = np.tril(S @ Y.T, -1), S * diagonal
         middle = np.block([[scaled @ S.T, lower], [lower.T, -np.eye(len(S))]])
@@ -388,7 +396,7 @@ class CompactHessian:
         return self.diagonal * vector - self.columns @ inner
 
     def solve_submatrix(self, part: NDArray[np.intp], vector: Array) -> Array:
-        """Solve with the principal submatrix `part`, by the Sherman-Morrison-Woodbury formula."""
+        """Solve ``H[part][:, part] @ x = vector`` by the Sherman-Morrison-Woodbury formula."""
         diagonal, columns = self.diagonal[part], self.columns[part]
         divided = columns / diagonal[:, None]
         inner = self.middle - columns.T @ divided
@@ -407,9 +415,9 @@ def minimise_compact_model(
     """Approximately minimise ``(x - x0)^T H (x - x0) / 2 + g^T (x - x0) + l1_weights^T |x|``.
 
     Here x0 is `start` and g is `gradient`; the result is never worse than x0. Each iteration takes
-    a Newton step on the active coordinates and projects it onto the orthant chosen by the
-    minimum-norm subgradient. If that does not decrease the model, a proximal gradient step is taken
-    instead.
+    a Newton step on the active coordinates. Any coordinate that ends up with the wrong sign is set
+    to zero; the right signs come from the current point and the minimum-norm subgradient. If this
+    does not decrease the function, a proximal gradient step is taken instead.
     """
     point, slopes, total_decrease = start, gradient, 0.0
     ceiling = hessian.largest_eigenvalue
@@ -427,7 +435,7 @@ def minimise_compact_model(
             there[orthant * there < 0.0] = 0.0
             whole[active] = there
             yield whole
-        # A proximal gradient step always decreases the model, up to rounding.
+        # The last resort is a proximal gradient step, which always gives a decrease up to rounding.
         aim = point - slopes / ceiling
         yield np.sign(aim) * np.maximum(np.abs(aim) - l1_weights / ceiling, 0.0)
 
@@ -455,7 +463,7 @@ def minimise_compact_model(
 def excess_over_weights(gradient: Array, l1_weights: Array, negative_weights: Array) -> Array:
     """Return by how much each entry of the gradient exceeds its L1 weight in magnitude.
 
-    A coordinate at zero is optimal only if its excess is not positive.
+    A coordinate should stay at zero only if its result is zero or negative.
     """
     return np.asarray(np.maximum(-gradient - l1_weights, gradient - negative_weights))
 
@@ -465,7 +473,8 @@ def least_subgradient(
 ) -> Array:
     """Return the minimum-norm subgradient, shape (d,), of a smooth function plus an L1 penalty.
 
-    `gradient` belongs to the smooth part. See `minimise_model` for the two arrays of L1 weights.
+    `gradient` is the gradient of the smooth function. `negative_weights` holds the L1 weights for
+    negative values, if they differ from `l1_weights`.
     """
     inside = gradient - np.clip(
         gradient, -l1_weights, l1_weights if negative_weights is None else negative_weights
@@ -540,7 +549,10 @@ def _minimise_working_set(
 def _sweep(
     hessian: Array, l1_weights: Array, negative_weights: Array, point: Array, gradient: Array
 ) -> float:
-    """Do one sweep of coordinate descent in place; return the largest scaled change."""
+    """Do one sweep of coordinate descent, updating `point` and `gradient` in place.
+
+    Returns the largest change in a coordinate, measured as ``|change| * sqrt(hessian[j, j])``.
+    """
     largest = 0.0
     diagonal = np.diagonal(hessian).tolist()
     # Python floats are three times as fast as NumPy scalars in this loop.
@@ -599,16 +611,17 @@ def _solve(matrix: Array, linear: Array, slope: Array) -> Array:
 class MeanProducts(NamedTuple):
     """Weighted second moments of the features and the target, centred if there is an intercept."""
 
-    products: Array  # shape (p, p)
-    with_target: Array  # shape (p,)
+    products: Array  # mean product of each pair of features, shape (p, p)
+    with_target: Array  # mean product of each feature with the target, shape (p,)
     mean: Array  # feature means, shape (p,); zero without an intercept
     target_mean: float  # mean of the target; zero without an intercept
 
     @classmethod
     def from_sums(cls, sums: Statistics, intercept: float | None, weight: float) -> Self:
-        """Build the moments from the sums of a squared loss at zero coefficients and `intercept`.
+        """Build the moments from the gradient and the Gram matrix of a squared loss.
 
-        `intercept` is None if the model has none. `weight` is the total sample weight.
+        `sums` must have been computed with all coefficients at zero and with the given `intercept`,
+        which is None if the model has no intercept. `weight` is the total sample weight.
         """
         assert sums.gram is not None
         p = len(sums.gram) - (intercept is not None)
@@ -670,9 +683,9 @@ class MeanProducts(NamedTuple):
 
 
 def squared_loss_after(sums: Statistics, move: Array) -> float:
-    """Return half the residual sum of squares after a step, shape (q,).
+    """Return half the residual sum of squares after adding `move` to the coefficients.
 
-    The step starts from the point at which `sums` were computed.
+    `sums` holds the loss, gradient and Gram matrix before the move. `move` has shape (q,).
     """
     assert sums.gram is not None
     slope = float(sums.gradient[0] @ move)

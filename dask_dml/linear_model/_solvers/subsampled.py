@@ -1,8 +1,11 @@
 """L-BFGS on subsamples of increasing size, preconditioned by a subsampled Hessian.
 
-The optimum of a random subsample is within statistical error of the full optimum. So each subsample
-is solved only to that accuracy, warm-started from the previous one. The final stage uses full
-gradients. Its Hessians are again computed on the first subsample, and only rarely on all rows.
+The optimum of a random subsample differs from the full optimum by a sampling error. So each
+subsample is solved only to that accuracy, starting from the previous solution. The final stage
+computes gradients on all rows. It usually computes Hessians on the first subsample, and only rarely
+on all rows.
+
+To *certify* a point is to prove that its objective is within the tolerance of the optimum.
 """
 
 from __future__ import annotations
@@ -32,22 +35,24 @@ from dask_dml.linear_model._solvers.protocol import (
     is_negligible,
 )
 
-# Costs are measured in full gradient passes. A full Hessian of a single-output model with q terms
-# costs ``GRAM_COST * q`` passes.
+# Costs are measured in gradient passes over all rows. For a model with one output and q
+# coefficients, a Hessian on all rows costs ``GRAM_COST * q`` passes.
 GRAM_COST = 1 / 22
-_ROUND_ENTRIES = 2e7  # a round's fixed overhead takes as long as a pass over this many entries of X
-# A Hessian needs at least this many rows per term to certify a point.
+# Each round of communication has a fixed overhead, which takes as long as processing this many
+# entries of X.
+_ROUND_ENTRIES = 2e7
+# A subsampled Hessian needs at least this many rows per coefficient to prove convergence.
 _CERTIFYING_ROWS_PER_TERM = 8
-# If a subsampled Hessian fails to certify the point, the next one uses this many times the rows.
+# If a subsampled Hessian fails to prove convergence, the next one uses this many times the rows.
 _MORE_ROWS = 2.0
 
 
 def growing_fractions(n_rows: int, n_terms: int) -> tuple[float, ...]:
     """Return the fraction of the rows to use in each stage.
 
-    The first subsample has at least 25 rows per term. With fewer, the classes are often linearly
-    separable, and the subsample's optimum is far from the full one. Each stage is ten times as
-    large as the previous one, and the last uses all rows.
+    The first subsample has at least 25 rows per coefficient. With fewer, the classes are often
+    linearly separable, and the subsample's optimum is far from the full one. Each stage is ten
+    times as large as the previous one, and the last uses all rows.
     """
     fraction = max(1 / 64, 25 * n_terms / n_rows)
     fractions = []
@@ -61,21 +66,25 @@ def growing_fractions(n_rows: int, n_terms: int) -> tuple[float, ...]:
 class SubsampledState(QuasiNewtonState):
     """State of `SubsampledNewton`.
 
-    Only the curvature pairs since the last update of the preconditioner are kept.
+    The L-BFGS history (the curvature pairs) is cleared whenever the preconditioner is updated.
     """
 
-    gram_fraction: float  # fraction of the stage's rows for the next Hessian; 0 for no Hessian
-    # If nonzero, the next round only computes a Hessian at `point`, on this fraction of the first
-    # subsample. The value and gradient there are already known. 0 means an ordinary round.
+    # The fraction of the current subsample on which to compute the next Hessian. 0 means that the
+    # next round computes no Hessian.
+    gram_fraction: float
+    # If nonzero, the next round takes no step and only computes a Hessian at `point`. The value is
+    # the fraction of the first subsample to use for that Hessian.
     look: float = 0.0
     preconditioner_fraction: float = 0.0  # fraction of all rows used for the preconditioner
-    # Fraction of all rows in the last Hessian that failed to certify the point.
+    # The fraction of all rows that the last attempt to prove convergence used for its Hessian.
     certified_share: float = 0.0
-    # Smallest eigenvalue of the preconditioner, scaled by `Goal.row_extent`; inf before the last
-    # stage.
+    # The smallest eigenvalue of the preconditioner, after its rows and columns are divided by
+    # `Goal.row_extent`. It is inf while the solver is still working on subsamples.
     least_eigenvalue: float = np.inf
-    expected: float = np.inf  # relative decrease predicted when the preconditioner was new
-    relative: float = np.inf  # relative decrease predicted at `point`
+    # The value that `relative` had just after the last update of the preconditioner.
+    expected: float = np.inf
+    # The decrease predicted for the next step, as a fraction of the objective.
+    relative: float = np.inf
     factor: Array  # lower Cholesky factor of the preconditioner; initially empty
 
 
@@ -83,14 +92,15 @@ class SubsampledState(QuasiNewtonState):
 class SubsampledNewton(Minimiser[SubsampledState]):
     """Subsampled quasi-Newton method that computes each Hessian on as few rows as possible.
 
-    A Hessian summed over a fraction f of the rows is a lower bound on the full Hessian. The bounds
-    of `newton_step` on the gap therefore remain valid, but are 1 / f times as large. One more step
-    makes up for that, because each step divides the gap by more than 1 / f.
+    The solver stops when it can bound the gap (objective minus optimum) by the tolerance. A Hessian
+    summed over a fraction f of the rows is a lower bound on the full Hessian. It therefore still
+    gives a valid bound on the gap, but one that is 1 / f times as large. One more step makes up for
+    that, because each step divides the gap by more than 1 / f.
 
-    The gap is certified with the Hessian of the first subsample, if that subsample is large enough.
-    Otherwise a Hessian of more rows is computed along with a full gradient. This is postponed while
-    another step would save more Hessian time than the step costs. If even the full Hessian gives no
-    bound on the gap, the solver stops without one.
+    The bound uses the Hessian of the first subsample, if that subsample is large enough. Otherwise,
+    a Hessian on more rows is computed along with a full gradient. A point closer to the optimum
+    needs fewer rows, so the solver takes more steps first if that saves time overall. If even the
+    full Hessian gives no bound on the gap, the solver stops without one.
 
     See Erdogdu & Montanari 2015; Bollapragada, Byrd & Nocedal 2019.
     """
@@ -112,9 +122,9 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     def first_rows(self) -> float:
         """The number of rows on which the first Hessian is computed."""
         n_rows, n_coordinates = self.fractions[0] * self.n_rows, len(self.goal.convexity)
-        # With L-BFGS updates to correct it, a Hessian of 6 rows per term is good enough. More rows
-        # are almost free up to 2.5e8 multiplications, which take no longer than a few subsampled
-        # gradients.
+        # 6 rows per coefficient are enough, because the L-BFGS updates correct the Hessian. Use
+        # more if they cost at most 2.5e8 multiplications, since that takes no longer than a few
+        # subsampled gradients.
         most = max(6 * self.n_terms, 2.5e8 / (self.n_terms * n_coordinates))
         return n_rows if most > 0.5 * n_rows else most
 
@@ -130,7 +140,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
 
     @property
     def _preconditioner_dtype(self) -> GramDtype:
-        """float32, unless squaring the entries of a row would overflow or underflow in it."""
+        """The dtype for preconditioners: float32, unless squares of X would over- or underflow."""
         extent = self.goal.row_extent[self.goal.row_extent > 0.0]
         is_usual = bool(np.all((extent > 1e-12) & (extent < 1.0 / 1e-12)))
         return np.float32 if is_usual else np.float64
@@ -144,13 +154,14 @@ class SubsampledNewton(Minimiser[SubsampledState]):
                 return self._end_stage(state)
             return replace(shorter, reason="", n_trials=state.n_trials + 1, gram_fraction=0.0)
         if state.n_trials and is_negligible(state.size, state.value - evaluation.value):
-            # The line search made no measurable progress. If the gap can be bounded for this loss,
-            # report convergence, so that `Newton` runs next and computes the bound.
+            # The line search made no measurable progress. If this loss allows a bound on the
+            # optimality gap, report convergence: `Newton` then runs next and computes that bound.
             return self._end_stage(state, is_exact=self._is_certifiable)
-        # Backtracking does not guarantee the curvature condition, so the pair may be skipped.
+        # Update the L-BFGS history. `accept_pair` skips the update if the curvature condition
+        # fails, which a backtracking line search does not rule out.
         state = state.accept_pair(evaluation, state.step * state.direction)
-        # A Hessian from this round replaces the preconditioner if it used at least about as many
-        # rows, because it was computed at a more recent point.
+        # A new Hessian is more up to date than the preconditioner. So it becomes the preconditioner
+        # if it used more than 90 % as many rows.
         fraction = state.gram_fraction * state.share
         if fraction > 0.9 * state.preconditioner_fraction:
             state = self._update_preconditioner(state, fraction, evaluation)
@@ -180,13 +191,13 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         )
 
     def _choose_direction(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
-        """Choose the next direction at an accepted point, or end the stage."""
+        """Choose the next search direction, or move on to more rows if the subsample is solved."""
 
         def precondition(alpha: Array, vector: Array) -> Array:
             vector = np.asarray(scipy.linalg.cho_solve((state.factor, True), vector))
             if len(alpha):
-                # At the optimum of a linearly separable subsample, the Hessian is too small. The
-                # first curvature pair corrects its scale.
+                # The preconditioner may be too small if it came from a linearly separable
+                # subsample. Rescale it to match the curvature observed along the first step.
                 first, change = state.steps[0], state.changes[0]
                 solved = scipy.linalg.cho_solve((state.factor, True), change)
                 vector *= float(first @ change) / float(change @ solved)
@@ -221,7 +232,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
     def _use_sample_hessian(
         self, state: SubsampledState, evaluation: Evaluation
     ) -> SubsampledState:
-        """Use a Hessian of the first subsample as the preconditioner, or to certify the point."""
+        """Use a Hessian of the first subsample as the preconditioner, or to prove convergence."""
         fraction, bound_factor = (
             self.fractions[0] * s for s in (state.look, lower_bound_factor(state.look))
         )
@@ -232,31 +243,32 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         here = replace(evaluation, value=state.value, gradient=state.gradient)
         gap = float(np.fmin(state.gap, lower_bound_gap(here, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
-        # If the bound misses `tol`, plan another Hessian, because more rows give a tighter bound.
+        # If the bound on the optimality gap is still above `tol`, plan a Hessian on more rows,
+        # which gives a tighter bound.
         return self._improve(state, here) if state.reason else self._plan_hessian(state)
 
     def _certify(
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
     ) -> SubsampledState:
-        """Bound the gap, and stop if it is small enough or no preconditioner can improve it."""
+        """Bound the optimality gap; stop if it meets `tol` or no further progress is possible."""
         tol, bound_factor = self.goal.tol, lower_bound_factor(state.gram_fraction)
         gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
         state = replace(state, gap=gap)
         is_exact = is_rounding and bool(state.gram_fraction or not self._is_certifiable)
-        # `lower_bound_gap` factorises the Hessian, so call it only if its bound can meet `tol`.
-        # That bound is roughly the predicted relative decrease, `state.relative`, divided by
-        # `bound_factor`, the fraction of the full Hessian that the subsample is known to provide.
+        # `lower_bound_gap` is expensive, because it factorises the Hessian. Its result is roughly
+        # ``state.relative / bound_factor``, so call it only if that estimate meets `tol`.
         if self._is_certifiable and state.gram_fraction and state.relative <= tol * bound_factor:
             gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
             state = replace(state, gap=gap, certified_share=state.gram_fraction)
             if gap <= tol:
                 state = self._improve(state, evaluation)
-            # If even the full Hessian gives no bound, stop and leave that to Newton's method.
+            # If this Hessian already used all rows, stop even without a good enough bound on the
+            # gap. Newton's method then takes over.
             is_exact |= bound_factor == 1.0
         return self.goal.check(state, state.gap, is_exact=is_exact)
 
     def _improve(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
-        """Take one more step without an evaluation, if the bound after it is still small enough."""
+        """Take a last step without evaluating it, if the result provably stays within tolerance."""
         direction = state.direction
         if state.gram_fraction == 1.0:
             newton = certify_newton_step(state.point, evaluation, self.goal)
@@ -295,7 +307,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return GRAM_COST * max(self.n_terms, len(self.goal.convexity) - self.n_terms)
 
     def _stage_tolerance(self, state: SubsampledState) -> float:
-        """Return the stage's tolerance: for a subsample, a tenth of its statistical error."""
+        """Return the tolerance: `tol` on all rows, or a tenth of a subsample's sampling error."""
         if state.share == 1.0:
             return self.goal.tol
         error = len(state.point) / (state.share * self.n_rows)
@@ -308,9 +320,9 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return min(2.0 * self.n_terms / (state.preconditioner_fraction * self.n_rows), 0.5)
 
     def _choose_sample_fraction(self, state: SubsampledState, ratio: float) -> float:
-        """Choose the fraction of the first subsample whose Hessian should certify the point.
+        """Choose the fraction of the first subsample to use for a Hessian that proves convergence.
 
-        `ratio` is the expected ratio of successive predicted decreases; see `_contraction`.
+        `ratio` is the factor by which each step is expected to shrink the predicted decrease.
         Returns 0 if the subsample is too small, or if it is cheaper to take one more step first.
         """
         sample = self.fractions[0]
@@ -323,8 +335,9 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         def fraction_for(relative: float) -> float:
             needed = self._needed_fraction(state, relative) / sample
             some = max(2.0 * needed, least)
-            # The bound credits a Hessian on part of the subsample with only half of its rows; see
-            # `lower_bound_factor`. So `some` is doubled, and above 0.5 the whole subsample is used.
+            # If only part of the subsample is used, the convergence bound counts just half of those
+            # rows (see `lower_bound_factor`), so `some` is twice the needed fraction. If that is
+            # over 0.5, use the whole subsample, whose rows count in full.
             return some if some <= 0.5 else max(needed, least, 1.0)
 
         now, later = fraction_for(state.relative), fraction_for(state.relative * ratio)
@@ -332,20 +345,23 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return now if now <= 1.0 and saved <= 1.0 + self._round_cost else 0.0
 
     def _needed_fraction(self, state: SubsampledState, relative: float) -> float:
-        """Estimate the fraction of all rows that a Hessian needs to certify a gap of `goal.tol`.
+        """Estimate the fraction of all rows that a Hessian needs to prove convergence to `tol`.
 
-        `relative` is the predicted relative decrease at the point to certify. A result above 1
-        means that even all rows are too few.
+        `relative` is the decrease predicted for the next step, as a fraction of the objective. A
+        result above 1 means that even all rows are too few.
         """
         goal, decrement2 = self.goal, 2.0 * relative * abs(state.value)
         size = len(goal.row_extent) * decrement2 / state.least_eigenvalue
         decrement = goal.self_concordance * float(np.sqrt(max(size, 0.0)))
-        # The bound requires a scaled Newton decrement below 1. At 0.7, the bound is 1.5 times the
-        # predicted decrease.
+        # The bound on the optimality gap holds only if the scaled Newton decrement is below 1. Aim
+        # for 0.7, where the bound is 1.5 times the predicted decrease.
         return max(1.5 * relative / goal.tol, decrement / 0.7)
 
     def _choose_hessian_fraction(self, state: SubsampledState, ratio: float) -> float:
-        """Choose the fraction of the stage's rows for a new preconditioner; 0 keeps the old one."""
+        """Choose the fraction of the current subsample to use for a new preconditioner.
+
+        Returns 0 to keep the old preconditioner.
+        """
         enough = self._stage_tolerance(state)
         # It takes three steps to judge the quality of the preconditioner.
         if len(state.steps) < 3 or state.relative <= enough:
@@ -359,7 +375,7 @@ class SubsampledNewton(Minimiser[SubsampledState]):
         return more / fraction if is_worth_it else 0.0
 
     def _choose_certifying_fraction(self, state: SubsampledState, ratio: float) -> float:
-        """Choose the fraction of all rows whose Hessian should certify the next point.
+        """Choose the fraction of all rows for a Hessian that proves convergence after one step.
 
         Returns 0 if the first subsample suffices, or if it is cheaper to take one more step first.
         """
