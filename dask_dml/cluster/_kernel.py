@@ -207,8 +207,9 @@ def _assign_sparse(
             if scores[c] < scores[nearest]:
                 nearest = c
         w = weight[i] if len(weight) > 0 else 1.0
-        # `covered` adds up the features in the same order as `squares` did. The two sums then
-        # cancel exactly if the row equals its centre, which gives a distance of 0.
+        # `covered` is the centre's squared norm over the columns stored in this row. It is
+        # summed in the same order as the full norm in `squares`, so the two cancel exactly
+        # if the row equals its centre, and the distance is 0.
         sum_squares, covered = 0.0, 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]

@@ -81,8 +81,8 @@ class _LeastSquares(SolverParameters, LinearRegressor):
 
     def _max_moment_features(self) -> int:
         if self._is_warm():
-            # Do not solve from precomputed second moments. A warm start is already close to the
-            # optimum, so the remaining improvement would be smaller than their rounding errors.
+            # Do not solve from precomputed second moments: their rounding errors would exceed the
+            # remaining improvement, because a warm start is already close to the optimum.
             return 0
         if self._needs_newton:
             return NARROW_TERMS - int(self.fit_intercept)

@@ -271,7 +271,7 @@ def _locate_row_ends(content: bytes, sep: str) -> NDArray[np.intp]:
 def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
     """Return the positions of the quotes that open and close fields.
 
-    ``content`` must start at the beginning of a row. Other quotes are literal, as in 12" x 8".
+    Quotes in an unquoted field, as in 12" x 8", are ignored. ``content`` must start with a row.
     """
     if b'"' not in content:
         return np.empty(0, np.intp)

@@ -421,7 +421,8 @@ def _choose_type(
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in known)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
-    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)  # as in "07"
+    # Integers with a leading zero, such as "07", are not plain.
+    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in known)
     dtype = "float64" if n_digits <= _FLOAT_DIGITS else "Int64"
     return ColumnType(dtype if has_missing else "int64", marks, form, is_plain=is_plain)
 

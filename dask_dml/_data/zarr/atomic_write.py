@@ -349,7 +349,10 @@ def _this_machine() -> str:
 
 
 def is_running(writer: dict[str, Any], now_s: float) -> bool:
-    """Whether a process may still be running. ``writer`` is the result of its `_this_process`."""
+    """Whether the process described by ``writer`` may still be running.
+
+    ``writer`` is the dict that `_this_process` returned in that process.
+    """
     if writer["machine"] != _this_machine():
         return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S
     try:

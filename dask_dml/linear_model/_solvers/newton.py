@@ -443,8 +443,9 @@ class SmoothingNewton(Minimiser[SmoothingState]):
             metric=regulariser,
             cut=cut,
         ).with_direction(np.append(direction, 0.0), slope)
-        # `is_high` predicts that the candidate solution `vertex` would miss the tolerance. In that
-        # case it is not worth evaluating, and a rough minimiser suffices to start the next stage.
+        # `is_high` predicts that the objective at the candidate solution (`vertex`) is too high to
+        # meet the tolerance. We may then skip evaluating the candidate, and reduce the smoothing
+        # width as soon as the smoothed objective is roughly minimised.
         is_high = 0.6 * smoothing**2 > 2.0 * self.goal.tol * (value + smoothing) ** 2
         is_far = is_high and has_many and rows_in_kink >= 4.0
         is_near = settled or (-slope <= 3e-3 * smoothing and not is_flat)
