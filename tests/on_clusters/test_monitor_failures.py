@@ -89,10 +89,15 @@ def test_present_and_later_fits_hear_of_a_failed_preemption_watch(
 
 @pytest.mark.slow
 def test_a_fit_hears_of_a_failed_loop_in_a_nanny(monkeypatch, await_warning):
-    monkeypatch.setattr(worker_plugins, "inspect_process", fail)  # Nannies run in this process.
+    inspect = worker_plugins.inspect_process
     with (
         LocalCluster(n_workers=1, dashboard_address=None, silence_logs=50) as cluster,
         Client(cluster) as client,
         MonitorClient(client, FaultPolicy(), "run") as monitor,
     ):
+        # Nannies run in this process, including those of the cluster that other tests share.
+        own = cluster.workers[0].pid
+        monkeypatch.setattr(
+            worker_plugins, "inspect_process", lambda pid: fail() if pid == own else inspect(pid)
+        )
         await_warning(monitor, "NannyHelper.*KeyError: 'renamed'.*heartbeats only")

@@ -68,11 +68,14 @@ def make_columns():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make_features", [TableVectorizer, make_columns])
-def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(client, tmp_path, make_features):
+def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(
+    client, tmp_path, patient, make_features
+):
     read = make_reader(str(tmp_path))
     whole = pd.concat([read(number) for number in range(4)])
     frame = dd.from_map(read, range(4), meta=whole[:0])
-    model = make_pipeline(make_features(), LogisticRegression())
+    # The partitions of a suspected worker would be read again, which happens on a busy machine.
+    model = make_pipeline(make_features(), LogisticRegression(runtime=patient))
     model.fit(frame[["x", "c"]], frame["late"])
     assert len(list(tmp_path.iterdir())) == (1 + 2) * 4
     alone = make_pipeline(make_features(), LogisticRegression())
