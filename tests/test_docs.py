@@ -27,7 +27,15 @@ PAGES = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page",
+    [
+        # This page fits models to millions of rows, which takes several minutes.
+        pytest.param(page, marks=[pytest.mark.exhaustive] * (page.stem == "choosing-a-tool"))
+        for page in PAGES
+    ],
+    ids=lambda page: page.stem,
+)
 def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = page.read_text("utf-8")

@@ -88,7 +88,7 @@ for model, y in (
 """
 
 
-@pytest.mark.slow  # every function is compiled anew
+@pytest.mark.exhaustive  # every function is compiled anew
 def test_trees_are_the_same_on_other_cpus():
     older = {
         "NUMBA_CPU_NAME": "haswell",

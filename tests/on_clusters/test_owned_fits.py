@@ -119,7 +119,7 @@ def test_owners_find_the_optimum_of_the_joined_rows(client, stores, local, name)
     assert set(fitted.history_["workers"]) <= {3, 4}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_owners_draw_the_same_rows(client, stores, local):
     """Each round draws rows anew; no step would help if owners drew different ones."""
     fitted = LogisticRegression(solver="sgd").fit(owned(stores, "two"))

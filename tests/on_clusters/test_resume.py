@@ -96,7 +96,7 @@ def learnt(model):
     return getattr(model, "_ensemble", None) or (model.coef_, model.intercept_)
 
 
-@pytest.mark.parametrize("last", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("last", [pytest.param(1, marks=pytest.mark.exhaustive), 3])
 @pytest.mark.parametrize(
     "model",
     [

@@ -112,7 +112,7 @@ def test_late_changes_of_a_very_slow_member_do_no_harm(rows):
     assert rows.play(5, block_s=[0.02, 0.02, 0.02, 2.0])[0] < 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
     """The mean gap of several seeds, since that of one is random, while it still falls fast."""
     options = {"has_datagrams": True, "latency_s": 0.0}
