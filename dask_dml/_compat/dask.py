@@ -23,7 +23,7 @@ from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, are_co_ali
 from dask.dataframe.dask_expr._merge import Merge
 from dask.dataframe.dask_expr._reductions import DropDuplicates
 from dask.dataframe.dask_expr._repartition import Repartition
-from dask.dataframe.dask_expr._shuffle import ShuffleBase
+from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
 from dask.task_spec import DataNode, Task, TaskRef
 from dask.utils import get_default_shuffle_method
@@ -41,6 +41,14 @@ _READERS: dict[Any, Any] = {
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
+# Subclasses of Dask's sorts that the optimiser does not move a filter past. It does so only in some
+# computations, and the sort then cuts its partitions at the quantiles of different rows.
+_SORTS: dict[Any, Any] = {
+    sort: type(
+        f"Frozen{sort.__name__}", (sort,), {"_filter_passthrough_available": lambda *_: False}
+    )
+    for sort in (SetIndex, SortValues)
+}
 
 
 def freeze_partitions(*frames: Any) -> list[Any]:
@@ -89,7 +97,7 @@ def _freeze_expression(node: Any, frozen: dict[str, Any]) -> Any:
             if (operands[slot] or get_default_shuffle_method()) == "disk":
                 # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
                 operands[slot] = "tasks"
-        kind: Any = _READERS.get(type(node), type(node))
+        kind: Any = (_READERS | _SORTS).get(type(node), type(node))
         is_same = all(new is old for new, old in zip(operands, node.operands, strict=True))
         frozen[node._name] = node if is_same and kind is type(node) else kind(*operands)
     return frozen[node._name]

@@ -127,6 +127,7 @@ def train_test_split(
         seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
         return _split_frames(opened, rule, key, _resolve_fractions(test_size, train_size), seed)
     warn_of_order(*opened, key)
+    opened = _freeze_together(opened)
     sizes = {"test_size": test_size, "train_size": train_size}
     # If X is a dask array, its predictions will be arrays too. Convert any dask Series, such as y,
     # to an array so that it can be compared with them.
@@ -178,6 +179,13 @@ def _are_partitioned_alike(given: Sequence[Any]) -> bool:
     from dask_dml._compat.dask import share_source
 
     return share_source(given)
+
+
+def _freeze_together(arrays: Sequence[Any]) -> list[Any]:
+    """Freeze the dask frames among the arrays; those that share a source keep sharing it."""
+    frames = [array for array in arrays if is_dask_frame(array)]
+    frozen = iter(freeze_frames(*frames) if frames else ())
+    return [next(frozen) if is_dask_frame(array) else array for array in arrays]
 
 
 def _as_array(values: Any) -> Any:

@@ -30,6 +30,11 @@ def test_parquet_reader_attribute(reader, name):
     assert hasattr(reader, name)
 
 
+@pytest.mark.parametrize("sort", [compat.SetIndex, compat.SortValues])
+def test_sort_filter_passthrough_available(sort):
+    assert callable(sort._filter_passthrough_available)
+
+
 @pytest.mark.parametrize("filesystem", ["fsspec", "arrow"])
 def test_frozen_parquet_readers_fuse_no_files(folder, filesystem):
     (frozen,) = compat.freeze_partitions(dd.read_parquet(folder, filesystem=filesystem))

@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 from dask.dataframe.io.parquet.arrow import ArrowDatasetEngine
 
-from dask_dml._compat.dask import freeze_partitions
+from dask_dml._compat.dask import freeze_partitions, share_source
 from dask_dml.linear_model import Ridge
-from dask_dml.model_selection import train_test_split
+from dask_dml.model_selection import cross_val_score, train_test_split
 from dask_dml.preprocessing import TableVectorizer
 
 
@@ -61,6 +61,25 @@ def test_parts_of_a_shuffled_frame_match_if_computed_separately(folder, shuffle)
     X_train, X_test, y_train, y_test = (part.compute() for part in parts)
     assert [*X_train["number"], *X_test["number"]] == [*y_train, *y_test]
     assert sorted([*y_train, *y_test]) == [*range(400)]
+
+
+@pytest.mark.slow
+def test_a_split_by_count_of_a_frame_that_was_filtered_between_two_sorts(folder):
+    frame = dd.read_parquet(folder).sort_values("h")
+    frame = frame[frame["a"] > -1.0].assign(k=lambda f: f["h"]).set_index("k")
+    X, _, y, _ = train_test_split(frame[["b", "number"]], frame["number"], test_size=70)
+    scores = cross_val_score(Ridge(alpha=1e-9), X, y, cv=2)
+    np.testing.assert_allclose(scores, 1.0)
+
+
+def test_columns_that_were_split_by_count_stay_aligned_without_a_shuffle(folder):
+    frame = dd.read_parquet(str(folder), filesystem="arrow").reset_index(drop=True)
+    frame = frame[frame["a"] > -1.0]
+    _, X, _, y = train_test_split(frame[["b", "number"]], frame["number"], test_size=70)
+    assert share_source([X, y])  # Dask would otherwise align them by their ambiguous index
+    both = X.assign(y=y).compute()
+    assert len(both) == 70
+    assert (both["y"] == both["number"]).all()
 
 
 @pytest.mark.slow

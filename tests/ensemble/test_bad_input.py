@@ -81,7 +81,9 @@ def test_other_columns_at_prediction_are_named(make, convert):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n_levels", [70_000, pytest.param(1_000_000, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    "n_levels", [70_000, pytest.param(1_000_000, marks=pytest.mark.exhaustive)]
+)
 def test_too_many_levels_are_refused(make, convert, n_levels):
     frame = pd.DataFrame({"id": pd.Categorical(np.arange(n_levels).astype(str))})
     with pytest.raises(
