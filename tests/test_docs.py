@@ -30,7 +30,7 @@ PAGES = [
 @pytest.mark.parametrize(
     "page",
     [
-        # This page fits models to millions of rows, which takes several minutes.
+        # The examples on this page take several minutes.
         pytest.param(page, marks=[pytest.mark.exhaustive] * (page.stem == "choosing-a-tool"))
         for page in PAGES
     ],

@@ -277,9 +277,15 @@ OF_PAIRS = (
 )  # fmt: skip
 
 
+def _as_codes(frame: Any) -> Any:
+    return frame.assign(**{n: frame[n].cat.codes for n in frame.select_dtypes("category")})
+
+
 def build(library: Library, features: Features, model: Model) -> Any:
     """Return a pipeline, or the model alone if the columns are features already."""
     steps = features.make(library)
+    if library is ORACLE and features.form == "categories":  # scikit-learn's forests need numbers
+        steps.append(ORACLE.FunctionTransformer(_as_codes))
     return make_pipeline(*steps, model.make(library)) if steps else model.make(library)
 
 
