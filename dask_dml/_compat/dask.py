@@ -19,7 +19,7 @@ import dask.dataframe as dd
 import numpy as np
 from dask._collections import new_collection
 from dask.dataframe.dask_expr._categorical import Categorize
-from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, are_co_aligned
+from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, Projection, are_co_aligned
 from dask.dataframe.dask_expr._merge import Merge
 from dask.dataframe.dask_expr._reductions import DropDuplicates
 from dask.dataframe.dask_expr._repartition import Repartition
@@ -41,14 +41,27 @@ _READERS: dict[Any, Any] = {
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
-# Subclasses of Dask's sorts that the optimiser does not move a filter past. It does so only in some
-# computations, and the sort then cuts its partitions at the quantiles of different rows.
-_SORTS: dict[Any, Any] = {
-    sort: type(
-        f"Frozen{sort.__name__}", (sort,), {"_filter_passthrough_available": lambda *_: False}
-    )
-    for sort in (SetIndex, SortValues)
-}
+
+
+def _freeze_sort(sort: Any) -> Any:
+    """Return a subclass of a sort whose partitions do not depend on what is computed from it.
+
+    A sort cuts its partitions at quantiles of its input. Dask moves filters and repartitioning past
+    it in some computations only, which changes those quantiles. The quantiles are also estimated
+    from a sample that is seeded with the name of the optimised input, and after a merge that name
+    depends on the selected columns. So only column selections may pass, and only to simple inputs.
+    """
+
+    def simplify_up(self: Any, parent: Any, dependents: Any) -> Any:
+        is_simple = all(isinstance(node, Blockwise) for node in self.frame.walk())
+        if is_simple and isinstance(parent, Projection):
+            return sort._simplify_up(self, parent, dependents)
+        return None
+
+    return type(f"Frozen{sort.__name__}", (sort,), {"_simplify_up": simplify_up})
+
+
+_SORTS = {sort: _freeze_sort(sort) for sort in (SetIndex, SortValues)}
 
 
 def freeze_partitions(*frames: Any) -> list[Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+
 import dask.dataframe as dd
 import pandas as pd
 import pytest
@@ -31,8 +33,8 @@ def test_parquet_reader_attribute(reader, name):
 
 
 @pytest.mark.parametrize("sort", [compat.SetIndex, compat.SortValues])
-def test_sort_filter_passthrough_available(sort):
-    assert callable(sort._filter_passthrough_available)
+def test_sort_simplify_up(sort):
+    assert [*inspect.signature(sort._simplify_up).parameters] == ["self", "parent", "dependents"]
 
 
 @pytest.mark.parametrize("filesystem", ["fsspec", "arrow"])

@@ -72,6 +72,22 @@ def test_a_split_by_count_of_a_frame_that_was_filtered_between_two_sorts(folder)
     np.testing.assert_allclose(scores, 1.0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sort",
+    [
+        lambda f: f.sort_values("h").repartition(npartitions=2),
+        lambda f: f.merge(f[["number"]].assign(k=1), on="number", how="left").set_index("h"),
+    ],
+    ids=["repartitioned afterwards", "merged before"],
+)
+def test_partitions_of_a_sorted_frame_do_not_depend_on_the_selected_columns(folder, sort):
+    (frame,) = freeze_partitions(sort(dd.read_parquet(folder)))
+    selections = frame, frame["number"], frame[["a", "b"]]
+    lengths = {tuple(len(p.compute()) for p in each.to_delayed()) for each in selections}
+    assert len(lengths) == 1
+
+
 def test_columns_that_were_split_by_count_stay_aligned_without_a_shuffle(folder):
     frame = dd.read_parquet(str(folder), filesystem="arrow").reset_index(drop=True)
     frame = frame[frame["a"] > -1.0]
