@@ -27,6 +27,7 @@ from dask_dml.preprocessing import TableVectorizer
 @pytest.fixture
 def shown(monkeypatch, capsys):
     """Everything that a fit has shown, also in the first moment."""
+    monkeypatch.setenv("COLUMNS", "200")  # older versions of tqdm cut the bar at this width
     monkeypatch.setattr("dask_dml._monitoring.progress_bar.DELAY_S", 0.0)
     often = partialmethod(tqdm.__init__, mininterval=0, miniters=0)
     monkeypatch.setattr(tqdm, "__init__", often)
