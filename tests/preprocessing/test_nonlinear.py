@@ -69,7 +69,8 @@ def test_sparse_splines_reach_models_as_they_are():
 
 
 def test_a_function_is_applied_block_by_block():
-    made = clone(BlockTransformer(np.clip, validate=True, min=0.0)).set_params(min=7.0)
+    made = BlockTransformer(np.clip, validate=True, a_min=0.0, a_max=None)
+    made = clone(made).set_params(a_min=7.0)
     assert made.transform(NUMBERS).min().min() == 7.0
     frame = made.transform(dd.from_pandas(NUMBERS, npartitions=3))
     pd.testing.assert_frame_equal(frame.compute(), made.transform(NUMBERS))
