@@ -5,17 +5,21 @@ PEERS := .venv-bench
 TRIAL := .venv-trial
 NEWEST := .venv-newest
 LOWEST := .venv-lowest
+PLATFORMS := .platforms
+NODE_MODULES := docs/examples/node_modules
 NEWEST_PYTHON := 3.14
+TORCH := 2.13.0
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: help install demo test test-all test-newest test-lowest coverage lint format docs dist bench clean
+.PHONY: help install demo test test-all test-newest test-lowest test-platforms coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo      fit a model on the New York flights of 2013, killing a worker on the way"
 	@echo "make test      run the quick tests      make test-all  with the slow ones"
 	@echo "make coverage  report what they cover   make test-newest, test-lowest  with other versions"
+	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
 	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
@@ -39,8 +43,15 @@ $(VENV)/.stamp-user: pyproject.toml | $(BIN)/python
 
 $(VENV)/.stamp-dev: pyproject.toml | $(BIN)/python $(BIN)/nats-server
 	@echo "Installing the tools of developers into $(VENV)"
-	$(PIP) install --quiet --editable '.[dev]'
+	$(PIP) install --quiet 'uv>=0.9'  # pip would take several minutes longer for this many packages
+	$(BIN)/uv pip install -q -p $(BIN)/python --compile-bytecode --editable '.[dev]'
 	@touch $@ $(VENV)/.stamp-demo $(VENV)/.stamp-user
+
+# PyTorch is large, so only the slow tests need it. For its CPU build, point PIP_EXTRA_INDEX_URL or
+# PIP_FIND_LINKS at the wheels that PyTorch's installation guide names.
+$(VENV)/.stamp-torch: | $(VENV)/.stamp-dev
+	$(PIP) install --quiet 'torch==$(TORCH)' safetensors
+	@touch $@
 
 # The tests of the message queue need a broker. Debian's program runs from here, without rights.
 $(BIN)/nats-server: | $(BIN)/python
@@ -50,6 +61,11 @@ $(BIN)/nats-server: | $(BIN)/python
 	  dpkg-deb --fsys-tarfile nats-server_*.deb | tar -xO ./usr/sbin/nats-server >bin/.broker && \
 	  chmod +x bin/.broker && mv bin/.broker bin/nats-server && rm nats-server_*.deb; \
 	fi || echo "No nats-server was found: tests of the message queue are skipped."
+
+# ONNX Runtime for Node, which slow tests of exported models use. Its script only fetches CUDA.
+$(NODE_MODULES): docs/examples/package.json
+	@cd docs/examples && npm install --silent --ignore-scripts --no-package-lock && touch node_modules \
+	  || echo "npm could not install onnxruntime-node: the tests in Node are skipped."
 
 # The programs that the benchmark compares with, and nothing of ours. Spark needs Java 17.
 $(PEERS)/.stamp: pyproject.toml
@@ -94,7 +110,7 @@ MARKS := not slow
 test: $(VENV)/.stamp-dev
 	$(call run-tests,$(VENV),$(MARKS))
 
-test-all: $(VENV)/.stamp-dev
+test-all: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-tests,$(VENV))
 
 test-newest: $(NEWEST)/.stamp
@@ -102,6 +118,20 @@ test-newest: $(NEWEST)/.stamp
 
 test-lowest: $(LOWEST)/.stamp
 	$(call run-tests,$(LOWEST),$(MARKS))
+
+# This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
+# takes about half an hour, since the kernels are compiled under emulation.
+test-platforms: export PATH := $(CURDIR)/$(BIN):$(PATH)
+test-platforms: export PYTHONPATH := $(CURDIR)
+test-platforms: $(VENV)/.stamp-dev
+	rm -rf $(PLATFORMS)/results && mkdir -p $(PLATFORMS)
+	uv pip freeze -q --python $(BIN)/python --exclude-editable >$(PLATFORMS)/pins.txt
+	python tests/platforms/probe.py $(PLATFORMS)/results
+	for name in windows arm; do \
+	  tests/platforms/$$name.sh $(PLATFORMS)/$$name $(PLATFORMS)/pins.txt && \
+	  $(PLATFORMS)/$$name/python tests/platforms/probe.py $(PLATFORMS)/results | tee $(PLATFORMS)/log && \
+	  grep -q '^passed' $(PLATFORMS)/log || exit; \
+	done
 
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: $(NEWEST)/.stamp
@@ -134,9 +164,9 @@ dist: $(VENV)/.stamp-dev
 	$(TRIAL)/bin/python tests/installed.py
 	rm -rf $(TRIAL)
 
-bench: $(VENV)/.stamp-dev $(PEERS)/.stamp
+bench: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:
-	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

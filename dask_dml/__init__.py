@@ -2,7 +2,7 @@
 
 import sys
 
-from dask_dml._utils.lazy_import import attach
+from dask_dml._utils.lazy_import import attach_stub
 
 # Dask's command-line tool imports this package on every run, to register `dask dml`. In that case
 # we skip these slow imports, so that unrelated `dask` commands start quickly.
@@ -10,4 +10,4 @@ if "dask.cli" not in sys.modules:
     import dask.array  # noqa: F401
     import distributed  # noqa: F401
 
-__getattr__, __dir__, __all__ = attach(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -5,32 +5,37 @@ from __future__ import annotations
 import os
 import random
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Self
 
 from dask.tokenize import tokenize
 from distributed import Client
 
 from dask_dml._compat.distributed import fetch_workers
+from dask_dml.errors import ClusterError
 
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 
-# The shell command for each kind of fault. Where a command starts with a sleep, this gives the
-# worker time to reply to `Client.run` before it is killed or stopped.
-_COMMANDS = {
-    "kill": "sleep 0.1; kill -KILL {pid}",
-    "stop": "sleep 0.1; kill -STOP {pid}; sleep {duration_s}; kill -CONT {pid}",
-    # The worker gets to run for 4 ms out of every 40 ms.
-    "slow": (
-        "for _ in $(seq {n_stops}); do "
-        "kill -STOP {pid} && sleep 0.036 && kill -CONT {pid} && sleep 0.004 || exit; done"
-    ),
-}
-_SLOW_CYCLE_S = 0.04
-KINDS = tuple(_COMMANDS)
+KINDS = ("kill", "stop", "slow")
+# A child of the worker runs this program, since a frozen process could not wake itself up.
+_PROGRAM = """
+import sys, time, psutil
+worker, kind, duration_s = psutil.Process(int(sys.argv[1])), sys.argv[2], float(sys.argv[3])
+time.sleep(0.1)  # lets the worker reply to `Client.run`
+if kind == "kill":
+    sys.exit(worker.kill())
+# A slow worker gets to run for 4 ms out of every 40 ms.
+for stop_s in [duration_s] if kind == "stop" else [0.036] * int(duration_s / 0.04):
+    worker.suspend()
+    time.sleep(stop_s)
+    worker.resume()
+    time.sleep(0.004)
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +89,11 @@ class Chaos:
     faults : list of Fault
         The faults injected so far.
 
+    Raises
+    ------
+    ClusterError
+        On leaving the context, if a worker could not start the process that injects a fault.
+
     Examples
     --------
     >>> from distributed import Client
@@ -124,7 +134,7 @@ class Chaos:
             )
             for _ in range(n_faults)
         )
-        self._length_s = length_s
+        self._length_s, self._problem = length_s, ""
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="dml-chaos", daemon=True)
         self.faults: list[Fault] = []
@@ -137,6 +147,11 @@ class Chaos:
     def __exit__(self, *exc: object) -> None:
         self._ended.set()
         self._thread.join()
+        if self._problem and exc[0] is None:
+            raise ClusterError(
+                f"Chaos cannot inject faults, since {self._problem}: allow the workers to start "
+                "subprocesses"
+            )
 
     @property
     def is_over(self) -> bool:
@@ -151,17 +166,23 @@ class Chaos:
             worker = workers[int(position * len(workers))] if workers else ""
             duration_s = 0.0 if kind == "kill" else duration_s
             if worker:
-                self._client.run(_disturb, kind, duration_s, workers=[worker], on_error="ignore")
+                run = partial(self._client.run, workers=[worker], on_error="ignore")
+                if problem := run(_disturb, kind, duration_s).get(worker):
+                    self._problem = f"worker {worker} cannot start a child process ({problem})"
+                    return
             self.faults.append(Fault(at_s, kind, duration_s, worker))
         self._ended.wait(self._start_s + self._length_s - time.monotonic())
 
 
-def _disturb(kind: str, duration_s: float) -> None:
-    """Inject a fault into the current process by sending it signals from a child process."""
-    n_stops = int(duration_s / _SLOW_CYCLE_S)
-    command = _COMMANDS[kind].format(pid=os.getpid(), duration_s=duration_s, n_stops=n_stops)
-    # We discard stderr, because `kill` prints an error if the worker has already exited.
-    subprocess.Popen(["/bin/sh", "-c", command], start_new_session=True, stderr=subprocess.DEVNULL)
+def _disturb(kind: str, duration_s: float) -> str:
+    """Inject a fault into the current process. Returns why that is impossible, or ""."""
+    command = [sys.executable, "-c", _PROGRAM, str(os.getpid()), kind, str(duration_s)]
+    try:
+        # We discard stderr, because the program fails if the worker has already exited.
+        subprocess.Popen(command, start_new_session=True, stderr=subprocess.DEVNULL)
+    except OSError as error:
+        return repr(error)
+    return ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,8 @@ users would already catch for the same mistake::
     │   ├── WorkerPackageError
     │   ├── TransportError                a blocked port, or no message broker
     │   └── PreconditionerLostError       a worker died and its part of the Hessian was lost
+    ├── BudgetError (ValueError)          too little is left of a privacy budget
+    ├── LedgerError (ValueError)          a privacy ledger that is damaged, or of another table
     ├── StaleRunError (RuntimeError)      a message from another run
     ├── MessageError (ValueError)         a truncated, corrupt or unrecognised message
     └── FitError (RuntimeError)           a fit that started but could not finish
@@ -26,6 +28,7 @@ users would already catch for the same mistake::
 from __future__ import annotations
 
 __all__ = [
+    "BudgetError",
     "ClusterError",
     "CorruptChunkError",
     "DaskDMLError",
@@ -33,6 +36,7 @@ __all__ = [
     "FitError",
     "IncompatibleError",
     "IngestError",
+    "LedgerError",
     "MessageError",
     "ModelError",
     "NoWorkersError",
@@ -266,6 +270,28 @@ class PreconditionerLostError(ClusterError):
     --------
     >>> from dask_dml.errors import ClusterError, PreconditionerLostError
     >>> issubclass(PreconditionerLostError, ClusterError)
+    True
+    """
+
+
+class BudgetError(DaskDMLError, ValueError):
+    """A private fit needs more than is left of the table's privacy budget. Nothing was spent.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import BudgetError
+    >>> issubclass(BudgetError, ValueError)
+    True
+    """
+
+
+class LedgerError(DaskDMLError, ValueError):
+    """The ledger of a `PrivateTable` is damaged, or belongs to another table. Nothing was spent.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import LedgerError
+    >>> issubclass(LedgerError, ValueError)
     True
     """
 

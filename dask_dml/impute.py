@@ -9,7 +9,7 @@ import pandas as pd
 import sklearn.impute
 
 from dask_dml._data.columns.surrogate import SurrogateSample
-from dask_dml._data.dtypes import check_numeric, float_type
+from dask_dml._data.dtypes import as_pandas, check_numeric, float_type
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 
@@ -67,7 +67,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             check_numeric(source)
 
     def _validate_input(self, X: Any, in_fit: bool) -> Any:
-        X = plain_text(X)
+        X = plain_text(as_pandas(X))
         if hasattr(X, "iloc") and not in_fit and self._fit_dtype.kind == "f":
             X = X.astype(float_type(X.dtypes))  # a partition without NaN may have an integer dtype
         return super()._validate_input(X, in_fit)

@@ -8,19 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import dask
 import numpy as np
 from numpy.typing import NDArray
 from scipy.special import logsumexp
 from sklearn import naive_bayes
-from sklearn.metrics import accuracy_score
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.runtime import Runtime
 from dask_dml._data.compute import run
-from dask_dml._data.conversion import check_finite, compute_columns
+from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
@@ -34,6 +33,7 @@ from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, rollback_on_error
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics import accuracy_score
 
 __all__ = ["GaussianNB", "MultinomialNB"]
 
@@ -216,8 +216,7 @@ class _NaiveBayes(Estimator):
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         if keep := self._pin_to_parties(X):
             return float(run([mean_of_rows(self.predict(X) == y, weight, keep)], is_local=False)[0])
-        columns = compute_columns(y_true=y, y_pred=self.predict(X), sample_weight=weight)
-        return float(accuracy_score(**columns))
+        return float(accuracy_score(y, self.predict(X), sample_weight=weight))
 
 
 def _apply(
@@ -269,6 +268,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     var_smoothing: NotNegative = 1e-9
 
     _fitted = ("theta", "var", "class_count", "class_prior")
+    _shapes: ClassVar = dict(zip(_fitted, [("kp",), ("kp",), ("k",), ("k",)], strict=True))
     _fitted_numbers = ("epsilon", "n_passes")
 
     @staticmethod
@@ -331,6 +331,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     class_prior: Any = None
 
     _fitted = ("feature_count", "feature_log_prob", "class_count", "class_log_prior")
+    _shapes: ClassVar = dict(zip(_fitted, [("kp",), ("kp",), ("k",), ("k",)], strict=True))
     _fitted_numbers = ("n_passes",)
 
     @staticmethod

@@ -28,11 +28,18 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.runtime import Runtime
 from dask_dml._data.block_source import DaskSource, dask_source
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks, known_lengths, map_rows
+from dask_dml._data.dask_arrays import (
+    align_row_chunks,
+    delayed_chunks,
+    flatten_samples,
+    known_lengths,
+    map_rows,
+)
 from dask_dml._data.dask_frames import as_predictions, is_of_frame, map_frame, open_blocks
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
@@ -69,7 +76,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     Parameters
     ----------
     estimator : scikit-learn compatible estimator
-        It receives matrices if X is an array, and partitions if X is a DataFrame.
+        It receives chunks if X is an array, which may hold images, and partitions of a DataFrame.
     scoring : str, callable or None
         The metric for `score`, as in scikit-learn. None uses the estimator's own `score` method.
     predict_meta, predict_proba_meta, transform_meta : array or DataFrame, optional
@@ -216,7 +223,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             # Dask's dummy frame has two rows. Keep only the first, because the second has NaNs.
             row = meta_nonempty(frame._meta).iloc[:1]
         else:
-            row = np.ones((1, blocks.shape[1]), blocks.dtype)
+            row = np.ones((1, *blocks.shape[1:]), blocks.dtype)
             row = row if isinstance(blocks._meta, np.ndarray) else scipy.sparse.csr_array(row)
         apply, meta = partial(_apply, model, method, names, None), None
         # A model may raise any exception on a dummy row, and its warnings would be misleading.
@@ -241,7 +248,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
 
 @with_parameters
-class Incremental(ParallelPostFit):
+class Incremental(FitsNearWorkers, ParallelPostFit):
     """Meta-estimator for incremental learning with any estimator that has `partial_fit`.
 
     The model visits the blocks one after another, moving between workers as needed. The result is
@@ -322,13 +329,15 @@ class Incremental(ParallelPostFit):
             if needs_classes and y is not None:
                 options["classes"] = np.unique(np.asarray(y))
             self.estimator_ = _learn(
-                options, y is not None, deepcopy(model), Block(0, X, y, weight)
+                options, y is not None, (), deepcopy(model), Block(0, X, y, weight)
             )
             return self
+        shape = rows.X.shape[1:] if rows.X.ndim > 2 else ()
+        rows = replace(rows, X=flatten_samples(rows.X)) if shape else rows
         source, classes = self._open_source(rows, needs_classes)
         if needs_classes:
             options["classes"] = classes
-        learn = partial(_learn, options, rows.y is not None)
+        learn = partial(_learn, options, rows.y is not None, shape)
         small, run_id = load_into_this_process(source), new_run_id()
         executor = LocalExecutor(small) if small else Runtime().executor(source, run_id, 1)
         try:
@@ -433,11 +442,14 @@ def _read_labels(needs_classes: bool, values: Any) -> tuple[int, Any]:
     return len(values), np.unique(values) if needs_classes else values[:0]
 
 
-def _learn(options: Mapping[str, Any], has_target: bool, model: Any, block: Block) -> Any:
-    """Call `partial_fit` for a block."""
+def _learn(
+    options: Mapping[str, Any], has_target: bool, shape: tuple[int, ...], model: Any, block: Block
+) -> Any:
+    """Call `partial_fit` for a block, whose samples get the ``shape`` unless it is empty."""
+    X = block.X.reshape(-1, *shape) if shape else as_standard(block.X)
     weight = block.sample_weight
     given = options if weight is None else {**options, "sample_weight": weight}
-    model.partial_fit(as_standard(block.X), block.y if has_target else None, **given)
+    model.partial_fit(X, block.y if has_target else None, **given)
     return model
 
 

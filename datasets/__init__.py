@@ -5,6 +5,6 @@ same name describes the source and licence of the data, and how it was preproces
 `make_classification` and the other ``make_*`` functions take the same parameters as scikit-learn's.
 """
 
-from dask_dml._utils.lazy_import import attach
+from dask_dml._utils.lazy_import import attach_stub
 
-__getattr__, __dir__, __all__ = attach(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

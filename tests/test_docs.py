@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from distributed import Client
 from distributed.deploy import Cluster
+from support.networks import require_torch
 
 import dask_dml
 from dask_dml._cli import main
@@ -19,6 +20,8 @@ from dask_dml.datasets import flights
 ROOT = Path(__file__).resolve().parent.parent
 # Blocks that need somebody else's cluster or bucket are fenced as ```py, and do not run.
 EXAMPLE = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
+# The commands in blocks that are fenced as ```bash run between the examples.
+STEP = re.compile(r"^```(python|bash)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 PAGES = [
     page
     for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
@@ -38,13 +41,19 @@ PAGES = [
 )
 def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     text = page.read_text("utf-8")
+    if "from torch" in text:
+        require_torch()
     names: dict[str, object] = {"__name__": "__main__"}
     try:
-        for example in EXAMPLE.finditer(text):
+        for example in STEP.finditer(text):
+            if example[1] == "bash":
+                run_commands(re.findall("^dask dml (.*)", example[2].replace("\\\n", ""), re.M))
+                continue
             # Empty lines before the example let an error name the line of the page.
-            above = "\n" * text.count("\n", 0, example.start(1))
-            exec(compile(above + example[1], str(page), "exec"), names)
+            above = "\n" * text.count("\n", 0, example.start(2))
+            exec(compile(above + example[2], str(page), "exec"), names)
     finally:
         for value in list(names.values()):
             if isinstance(value, Client | Cluster):
@@ -105,6 +114,10 @@ def test_the_commands_of_the_command_line_page_run_one_after_the_other(tmp_path,
     flights.write("flights", days=10)
     text = (ROOT / "docs" / "command-line.md").read_text("utf-8").replace("\\\n", "")
     commands = re.findall(r"^\$ dask dml (.*)", text.split("| Command |")[0], re.MULTILINE)
+    run_commands(commands)
+
+
+def run_commands(commands):
     assert commands
     for command in commands:
         done = CliRunner().invoke(main, shlex.split(command, comments=True))

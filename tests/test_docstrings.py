@@ -8,6 +8,7 @@ from importlib import import_module
 from pkgutil import walk_packages
 
 import pytest
+from support.networks import require_torch
 
 import dask_dml
 import dask_dml.datasets
@@ -27,8 +28,8 @@ PUBLIC = {
     for name in module.__all__
     if inspect.isclass(value := getattr(module, name)) or inspect.isfunction(value)
 }
-# They read real datasets, or fit many models.
-SLOW = ("dask_dml.datasets.flights", "dask_dml.datasets.movielens_100k", "Hyperband")
+# They read real datasets, fit many models, or need PyTorch.
+SLOW = ("dask_dml.datasets.flights", "dask_dml.datasets.movielens_100k", "Hyperband", "Torch")
 
 
 def is_ours(value) -> bool:
@@ -58,6 +59,8 @@ def test_every_public_function_and_class_has_an_example():
 @pytest.mark.parametrize("example", list(collect_examples()))
 def test_an_example_prints_what_it_says(example, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    if "torch" in example.docstring:
+        require_torch()
     # Users copy public examples, so those get none of their module's names.
     if any(example.docstring == value.__doc__ for value in PUBLIC.values()):
         example.globs = {"__name__": "__main__"}

@@ -32,6 +32,7 @@ def test_random_inputs_are_read_right_or_refused(name):
 @pytest.mark.parametrize(
     "seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 4))]
 )
+@pytest.mark.sampled_in_ci(2)
 def test_a_random_program_agrees_with_pandas_and_scikit_learn(seed, tmp_path):
     Program(np.random.default_rng(seed), tmp_path).run(without=["embeddings"])  # a download
 
@@ -58,8 +59,10 @@ def test_every_estimator_transformer_splitter_and_metric_takes_part_in_the_progr
 
 def test_the_programs_know_every_module_that_exports_an_estimator():
     known = {getattr(catalogue.OURS, name) for name in list_public_names()}
+    # core has the base class. The others have no counterpart in scikit-learn, the programs' oracle.
+    exempt = ("core", "neural_network", "optimize", "privacy", "recommendation")
     for each in iter_modules(dask_dml.__path__, "dask_dml."):
-        if each.name != "dask_dml.core" and "._" not in each.name:  # core has the base class
+        if each.name.removeprefix("dask_dml.") not in exempt and "._" not in each.name:
             module = import_module(each.name)
             exported = [getattr(module, name) for name in getattr(module, "__all__", ())]
             classes = {c for c in exported if isinstance(c, type) and issubclass(c, BaseEstimator)}

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from support.networks import require_torch
 
 FOLDER = Path(__file__).resolve().parent.parent / "notebooks"
 NOTEBOOKS = sorted(path.name for path in FOLDER.glob("*.ipynb"))
@@ -27,6 +28,7 @@ def code_cells(notebook):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
+@pytest.mark.sampled_in_ci(2)
 def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     from nbclient import NotebookClient
 
@@ -36,6 +38,8 @@ def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     folder = tmp_path / "elsewhere"
     folder.mkdir()
     notebook = read(name)
+    if any("from torch" in cell.source for cell in code_cells(notebook)):
+        require_torch()
     resources = {"metadata": {"path": str(folder)}}
     NotebookClient(notebook, timeout=600, kernel_name="python3", resources=resources).execute()
     assert list(folder.iterdir()) == []

@@ -22,12 +22,15 @@ PUBLIC = {
     "Checkpoint",
     "Dataset",
     "FaultPolicy",
+    "Job",
     "JoinedRows",
     "OwnedDataset",
     "ProgressBar",
     "Runtime",
     "__version__",
+    "attach",
     "compare",
+    "export",
     "compare_models",
     "ingest",
     "load_model",
@@ -35,13 +38,14 @@ PUBLIC = {
     "profile",
     "read_frame",
     "save",
+    "submit",
     "write_dataset",
     "write_report",
 }
 # Optional, slow to load, or both: whoever needs one imports it when it is needed.
 LATE = (
     "IPython", "bokeh", "ipywidgets", "matplotlib", "numba", "polars", "pyarrow",
-    "s3fs",
+    "s3fs", "torch",
 )  # fmt: skip
 
 

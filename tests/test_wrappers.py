@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
+from sklearn.base import BaseEstimator
 from sklearn.cluster import MiniBatchKMeans
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
@@ -273,3 +274,24 @@ def test_a_target_may_have_other_chunks_than_the_frame():
     y = da.from_array(X["a"].to_numpy() > 0.0, chunks=150)
     model = Incremental(SGDClassifier(random_state=0)).fit(dd.from_pandas(X, npartitions=2), y)
     assert model.t_ == 201
+
+
+class Brightness(BaseEstimator):
+    """A model that insists on images of shape (1, 2, 3)."""
+
+    def partial_fit(self, X, y=None):
+        self.total_ = getattr(self, "total_", 0.0) + X.sum(axis=0)
+        return self
+
+    fit = partial_fit
+
+    def predict(self, X):
+        return X[:, 0, 1, 2]
+
+
+def test_the_wrappers_take_images():
+    images = np.arange(60.0).reshape(10, 1, 2, 3)
+    lazy = da.from_array(images, chunks=(4, 1, 1, 2))
+    for model in (ParallelPostFit(Brightness()), Incremental(Brightness())):
+        np.testing.assert_array_equal(model.fit(lazy).total_, images.sum(axis=0))
+        np.testing.assert_array_equal(model.predict(lazy).compute(), images[:, 0, 1, 2])

@@ -99,6 +99,25 @@ class TrainingPlan:
         return self.topology == "master-worker" and not self.is_synchronous
 
     @property
+    def grouping(self) -> str | Sequence[Sequence[str]] | None:
+        """How workers form the groups that act as peers; see `arrange_groups`."""
+        return (self.groups or "hosts") if self.topology == "hybrid" else None
+
+    def check_sgd(self, estimator: str, has_checkpoint: bool) -> None:
+        """Raise an `IncompatibleError` unless SGD can follow this plan."""
+        for is_given, option in (
+            (self.journal is not None, "follow a journal"),
+            (self.is_trimmed, "use aggregation='trimmed-mean'"),
+            (self.rule != "tracking", f"use rule={self.rule!r}"),
+            (
+                has_checkpoint and not self.is_synchronous,
+                f"write a checkpoint in a {self.name} fit",
+            ),
+        ):
+            if is_given:
+                raise IncompatibleError(f"{estimator} cannot {option} with SGD: remove that option")
+
+    @property
     def is_trimmed(self) -> bool:
         """Whether per-block gradients are aggregated by a trimmed mean instead of a sum."""
         return self.aggregation == "trimmed-mean"
@@ -223,17 +242,34 @@ def diameter(weights: Array) -> int:
     return max(int(links.max()), 1)
 
 
-def count_mixings(weights: Array) -> int:
-    """Return how many averaging rounds cut the peers' disagreement to the required fraction.
+def list_neighbours(weights: Array, rank: int) -> list[int]:
+    """Return the peers that peer ``rank`` exchanges messages with, including itself.
 
-    That fraction is `_REQUIRED_CONTRACTION`.
+    Messages go in both directions, even if only one of two peers gives the other a nonzero weight.
     """
+    linked: list[int] = np.flatnonzero((weights[rank] > 0.0) | (weights[:, rank] > 0.0)).tolist()
+    return linked
+
+
+def count_mixings(weights: Array, remaining: float = _REQUIRED_CONTRACTION) -> int:
+    """Return how many averaging rounds cut the peers' disagreement to the fraction `remaining`."""
     factor = contraction(weights)
-    return (
-        1
-        if factor <= _REQUIRED_CONTRACTION
-        else math.ceil(math.log(_REQUIRED_CONTRACTION) / math.log(factor))
-    )
+    return 1 if factor <= remaining else math.ceil(math.log(remaining) / math.log(factor))
+
+
+def check_n_peers(mixing: Any, members: Sequence[Peer], n_groups: int, n_blocks: int) -> None:
+    """Raise an `IncompatibleError` unless a mixing matrix has one row for each group of workers.
+
+    A mismatch is an error only with the original workers. If losing a worker changes the number of
+    groups, the default weights are used instead.
+    """
+    is_first = all(member.number < len(members) for member in members)
+    if isinstance(mixing, np.ndarray) and is_first and len(mixing) != n_groups:
+        raise IncompatibleError(
+            f"Runtime(mixing=...) has shape {mixing.shape}, but {n_groups} peers train together: "
+            "give a weight for each pair of them. Workers without blocks are not peers, and X has "
+            f"{n_blocks} blocks"
+        )
 
 
 def check_groups(groups: Sequence[Sequence[str]], workers: Sequence[str]) -> None:

@@ -10,12 +10,13 @@ and `load_model` only instantiates the classes that `_get_class` allows, whateve
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from inspect import signature
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from sklearn.base import BaseEstimator
@@ -24,9 +25,10 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.columns import dates, encoders, parse_text, schema, select_encoder
 from dask_dml._engine.environment import describe_environment
+from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.serialization import Encoded, decode, encode, get_fields
+from dask_dml._utils.serialization import Encoded, decode, encode, get_fields, require
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
     DaskDMLError,
@@ -38,7 +40,8 @@ WHOLE, SLICE, PIPELINE = "model", "model-slice", "pipeline"
 
 # The public estimators of these packages can be saved. The slowest to import are listed last.
 _PACKAGES = (
-    "linear_model", "cluster", "decomposition", "ensemble", "naive_bayes",
+    "linear_model", "cluster", "decomposition", "ensemble", "naive_bayes", "optimize",
+    "recommendation", "neural_network",
     "preprocessing", "impute", "compose", "feature_extraction.text",
 )  # fmt: skip
 # These scikit-learn classes are used inside our transformers, and have no counterpart here.
@@ -64,6 +67,8 @@ _INLINE_BELOW = 1_000
 # plus its own coefficients and feature names. All other entries go only to the party that holds the
 # target. That includes the hyperparameters, since `class_weight`, for example, reveals the classes.
 _SHARED = ("estimator", "environment", "n_features", "ownership")
+# The fitted attributes that `Storable` handles for every model. The last two are not saved.
+_COMMON = ("classes_", "environment_", "feature_names_in_", "n_features_in_", "history_", "faults_")
 
 
 @dataclass(frozen=True)
@@ -84,7 +89,7 @@ class Ownership:
 
 # The dataclasses that a saved model may contain.
 _RECORDS = (
-    Ownership, dates.TrainingPeriod, parse_text.NumberFormat, schema.ColumnSchema,
+    Ownership, SavedFunction, dates.TrainingPeriod, parse_text.NumberFormat, schema.ColumnSchema,
     select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
     encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
     encoders.TimeEncoder, encoders.WordEncoder,
@@ -103,8 +108,9 @@ def save(
     ----------
     model : estimator or sklearn.pipeline.Pipeline
         The model, which `load_model` can read back. Every step of a pipeline must be an estimator
-        from this package.
+        from this package, or a custom one that is built on `dask_dml.core`.
     store : str, Path or zarr store
+        A path or URL that ends in ``.zip`` gives a single file instead of a folder.
     overwrite : bool
         Whether to replace an existing store. It is replaced only once the new one is complete.
     storage_options : dict, optional
@@ -160,8 +166,15 @@ def _describe(model: Any) -> dict[str, Any]:
     if not isinstance(model, Storable | SavedWhole):
         raise _cannot_save(model)
     check_is_fitted(model)
+    if _is_custom(type(model)):
+        return {
+            "kind": WHOLE,
+            "estimator": type(model).__name__,
+            "is_custom": True,
+        } | model._state()
     state = _get_estimator_state(model)
-    return {"kind": WHOLE, "estimator": type(model).__name__} | (
+    name = getattr(model, "_saved_prefix", "") + type(model).__name__
+    return {"kind": WHOLE, "estimator": name} | (
         state
         if isinstance(model, Storable)
         else {"environment": describe_environment(), "state": state}
@@ -207,7 +220,9 @@ def _cannot_save(model: Any) -> IncompatibleError:
     return IncompatibleError(f"{library}'s {name} cannot be saved without pickle: {remedy}")
 
 
-def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> Any:
+def load_model(
+    store: Any, storage_options: Mapping[str, Any] | None = None, **functions: Callable[..., Any]
+) -> Any:
     """Load a model that was written by `dask_dml.save` or by an estimator's `save` method.
 
     Parameters
@@ -218,6 +233,10 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
     storage_options : dict, optional
         Filesystem options for a URL, such as credentials; see `write_dataset`. With a list, they
         apply to every store that is a URL.
+    **functions : callable
+        The model's parameters that are functions, such as ``make_module`` of a `TorchClassifier`.
+        A saved model neither contains nor imports code. For the same reason, the class of a custom
+        model must already be defined.
 
     Returns
     -------
@@ -231,7 +250,8 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
     StoreFormatError
         If the store contains no model, a model in another format, or a corrupt slice.
     IncompatibleError
-        If a list does not contain exactly one slice per party, all from the same fit.
+        If a list does not contain exactly one slice per party, all from the same fit, or if a
+        class or function that the model needs is missing.
 
     Examples
     --------
@@ -255,33 +275,53 @@ def load_model(store: Any, storage_options: Mapping[str, Any] | None = None) -> 
     for each in store if is_list else [store]:
         arrays, attributes = load_arrays(each, options_of(each, storage_options))
         loaded.append((without_secrets(each), Encoded(attributes, arrays)))
+    unused = set(functions)
+
+    def get_function(**fields: str) -> Callable[..., Any]:
+        unused.discard(fields["parameter"])
+        return functions.get(fields["parameter"], SavedFunction(**fields))
+
+    def get_class(name: str) -> Callable[..., Any]:
+        return get_function if name == SavedFunction.__name__ else _get_class(name)
+
     try:
-        return _from_description(_join_slices(loaded)) if is_list else _decode_model(loaded[0][1])
+        if is_list:
+            model = _from_description(_join_slices(loaded))
+        else:
+            model = _decode_model(loaded[0][1], get_class)
     except DaskDMLError:
         raise
     except MALFORMED_CONTENT_ERRORS as error:
         raise StoreFormatError(
             f"{without_secrets(store)} does not hold a model that this version reads: {error!r}"
         ) from error
+    if unused:
+        raise IncompatibleError(
+            f"load_model({min(unused)}=...): no parameter of that name was a function when this "
+            f"{type(model).__name__} was saved; leave the argument out"
+        )
+    return model
 
 
-def _decode_model(model: Encoded) -> Any:
+def _decode_model(model: Encoded, get_class: Callable[[str], Any]) -> Any:
     """Rebuild an estimator or pipeline from the output of `_encode_model`."""
     if (kind := model.data.get("kind")) in (WHOLE, SLICE):
-        return _from_description(decode(model, _get_class))
+        return _from_description(decode(model, get_class))
     if kind != PIPELINE:
         raise ValueError(f"found kind {kind!r}, expected {WHOLE!r}, {SLICE!r} or {PIPELINE!r}")
     steps = []
     for number, step in enumerate(model.data["steps"]):
         prefix, data = f"{number}/", step["attributes"]
         own = {k.removeprefix(prefix): v for k, v in model.arrays.items() if k.startswith(prefix)}
-        steps.append((step["name"], _decode_model(Encoded(data, own)) if data else "passthrough"))
+        estimator = _decode_model(Encoded(data, own), get_class) if data else "passthrough"
+        steps.append((step["name"], estimator))
     return Pipeline(steps)
 
 
 def _from_description(model: dict[str, Any]) -> Any:
     """Rebuild an estimator from the output of `_describe`."""
-    cls = _get_estimator_class(model["estimator"])
+    name = model["estimator"]
+    cls = _get_custom_class(name) if model.get("is_custom") else _get_estimator_class(name)
     return _build_estimator(cls, **(model if issubclass(cls, Storable) else model["state"]))
 
 
@@ -314,12 +354,41 @@ def _get_estimator_class(name: str) -> Any:
     """Look up a class by name among our public estimators and the scikit-learn ones in `_PARTS`."""
     if name in _PARTS:
         return getattr(import_module(_PARTS[name]), name)
-    for package in _PACKAGES:
+    # The private models have the same names as the linear ones, so they are saved with a prefix.
+    packages = ["privacy"] if name.startswith("privacy.") else _PACKAGES
+    name = name.removeprefix("privacy.")
+    for package in packages:
         module = import_module(f"dask_dml.{package}")
         candidate = getattr(module, name) if name in module.__all__ else None
         if isinstance(candidate, type) and issubclass(candidate, BaseEstimator):
             return candidate
     raise LookupError(f"there is no estimator {name!r}")
+
+
+def _is_custom(cls: type) -> bool:
+    """Whether a class is built on `dask_dml.core` by a user, and not on a built-in model."""
+    ours = (base for base in cls.__mro__ if base.__module__.startswith("dask_dml."))
+    is_own = not cls.__module__.startswith("dask_dml.") and issubclass(cls, Storable)
+    return is_own and not any("fit" in vars(base) for base in ours)
+
+
+def _get_custom_class(name: str) -> Any:
+    """Find a custom estimator by name among the classes that this process has already defined."""
+    classes: list[type] = [Storable]
+    for cls in classes:  # The list grows as we iterate.
+        classes += cls.__subclasses__()
+    by_module = {c.__module__: c for c in classes if c.__name__ == name and _is_custom(c)}
+    # Rerunning a notebook's cell or unpickling defines a class again. Its module has the right one.
+    for module, latest in by_module.items():
+        current = getattr(sys.modules.get(module), name, None)
+        by_module[module] = current if current in classes else latest
+    if len(by_module) != 1:
+        found = f"classes of that name in {sorted(by_module)}" if by_module else "no such class"
+        raise IncompatibleError(
+            f"this is a saved custom model of class {name}, and this process has {found}: import "
+            "or define exactly one before load_model, which never imports code"
+        )
+    return by_module.popitem()[1]
 
 
 # -- per-party slices ---------------------------------------------------------------------------
@@ -417,10 +486,16 @@ class Storable(BaseEstimator):
 
     A subclass lists its fitted array attributes in ``_fitted``, and its fitted scalar attributes,
     which may be NaN, in ``_fitted_numbers``. Names are given without the trailing underscore.
+    If it lists none, as a custom model does, all attributes that end in an underscore are saved.
+
+    ``_shapes`` lists the shapes that those arrays may have, which `load_model` checks, because
+    compiled kernels do not check bounds. Each letter stands for the length of one axis, and must
+    have the same value in all arrays. "p" is the number of features, and "k" that of the outputs.
     """
 
-    _fitted: tuple[str, ...] = ("coef", "intercept")
-    _fitted_numbers: tuple[str, ...] = ("gap", "n_iter", "n_passes")
+    _fitted: tuple[str, ...] = ()
+    _fitted_numbers: tuple[str, ...] = ()
+    _shapes: ClassVar[Mapping[str, Sequence[str]]] = {}
     # `_ownership` is set if the features were split between parties. If only one party's share of
     # the coefficients was loaded, `_slice_owner` is that party's name.
     _ownership: Ownership | None = None
@@ -430,7 +505,7 @@ class Storable(BaseEstimator):
 
         def __getattr__(self, name: str) -> Any:
             """Raise a helpful error when a loaded model lacks a fitted attribute."""
-            is_loaded = "n_features_in_" in vars(self) and "history_" not in vars(self)
+            is_loaded = "n_features_in_" in vars(self) and "_history" not in vars(self)
             if is_loaded and name.endswith("_") and not hasattr(type(self), name):
                 raise AttributeError(
                     f"{type(self).__name__}.{name} is not kept in a saved model, and this one was "
@@ -476,7 +551,7 @@ class Storable(BaseEstimator):
         _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:
-        """Return the dict of values to save. Its keys are listed in `docs/other-languages.md`."""
+        """Return the dict of values to save. Its keys are listed in `docs/export.md`."""
         self._check_whole("be saved again")
         names, classes = getattr(self, "feature_names_in_", None), getattr(self, "classes_", None)
         if classes is not None:
@@ -495,7 +570,18 @@ class Storable(BaseEstimator):
             "ownership": self._ownership,
             **{name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted},
             **{name: _as_plain(getattr(self, f"{name}_")) for name in self._fitted_numbers},
-        }
+        } | (
+            {} if self._fitted or self._fitted_numbers else {"fitted": self._unlisted_attributes()}
+        )
+
+    def _unlisted_attributes(self) -> dict[str, Any]:
+        """Return the fitted attributes that only this kind of model has, if they can be saved."""
+        own = {k: v for k, v in vars(self).items() if _is_fitted_name(k) and k not in _COMMON}
+        try:
+            encode(own, get_object_state)
+        except TypeError as error:
+            raise IncompatibleError(f"{type(self).__name__}.{error}") from None
+        return own
 
     def _restore(self, state: dict[str, Any]) -> None:
         """Set the fitted attributes from the output of `_state`, skipping those that are None."""
@@ -503,6 +589,9 @@ class Storable(BaseEstimator):
             if (value := state[name]) is not None:
                 is_array = isinstance(value, np.ndarray | list)
                 setattr(self, f"{name}_", np.asarray(value)[()] if is_array else value)
+        for name, value in dict(state.get("fitted") or {}).items():
+            require(_is_fitted_name(name), name)
+            setattr(self, name, value)
         if (labels := state["classes"]) is not None:
             self.classes_ = np.asarray(labels["values"], dtype=labels["dtype"])
         if state["feature_names"] is not None:
@@ -512,6 +601,26 @@ class Storable(BaseEstimator):
         if self._slice_owner is not None:
             start, stop = state["ownership"].columns[self._slice_owner]
             self.n_features_in_ = stop - start
+        self._check_shapes()
+
+    def _check_shapes(self) -> None:
+        """Raise ValueError unless the restored attributes agree with `_shapes` and each other."""
+        lengths, attributes = {"p": self.n_features_in_}, vars(self)
+        names = attributes.get("feature_names_in_")
+        require(lengths["p"] > 0, "n_features")
+        require(names is None or names.shape == (lengths["p"],), "feature_names")
+        for name in self._shapes.keys() & self._fitted:
+            if self._slice_owner is not None and f"{name}_" not in attributes:
+                continue
+            array = np.asarray(attributes[f"{name}_"])
+            axes = next((each for each in self._shapes[name] if len(each) == array.ndim), "")
+            expected = tuple(map(lengths.setdefault, axes, array.shape))
+            if array.dtype.kind != "f" or array.shape != expected:
+                raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {lengths}")
+        if (classes := attributes.get("classes_")) is not None:
+            n_outputs = lengths.get("k", classes.size)
+            is_binary = (n_outputs, classes.size) == (1, 2)
+            require(classes.ndim == 1 and (is_binary or n_outputs == classes.size > 0), "classes")
 
     def _check_whole(self, action: str) -> None:
         """Raise an error if the model is unfitted, or holds only one party's coefficients."""
@@ -528,7 +637,19 @@ class Storable(BaseEstimator):
         """Return the hyperparameters that affect the fit, converted to built-in Python types."""
         ignored = {"runtime", "checkpoint", "callbacks"} | names_without_effect(self)
         parameters = self.get_params(deep=False)
-        return {name: _as_plain(v) for name, v in parameters.items() if name not in ignored}
+        return {
+            name: SavedFunction.of(name, value) if _is_function(value) else _as_plain(value)
+            for name, value in parameters.items()
+            if name not in ignored
+        }
+
+
+def _is_fitted_name(name: str) -> bool:
+    return name.endswith("_") and not name.startswith("_")
+
+
+def _is_function(value: Any) -> bool:
+    return callable(value) and not (isinstance(value, type) and issubclass(value, np.generic))
 
 
 def _as_plain(value: Any) -> Any:

@@ -77,6 +77,12 @@ class Runtime:
         A file that records the order in which gradients arrive. If it already exists, the fit
         replays that order and gives a bit-for-bit identical result on any number of workers. Only
         for "bounded" and "async".
+    driver : {"auto", "client", "worker"}
+        Where the solver runs, which exchanges messages with the workers in every round. "auto"
+        measures the link to the workers: if it is slow or closed, as from a laptop to a cloud, the
+        fit runs on a worker and the client only watches. A worker with the Dask resource
+        ``dml-driver`` is preferred. Fits with a `journal` or on the data of several parties are
+        always driven by the client. ``history_.attrs["driver"]`` records the choice.
 
     Raises
     ------
@@ -106,6 +112,7 @@ class Runtime:
     compression: str | None = TrainingPlan.compression
     aggregation: str = TrainingPlan.aggregation
     journal: str | PathLike[str] | None = TrainingPlan.journal
+    driver: str = "auto"
     plan: TrainingPlan = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -123,6 +130,21 @@ class Runtime:
                 "Runtime(faults=...) must be a dask_dml.FaultPolicy, got "
                 f"{type(self.faults).__name__}"
             )
+        if not (isinstance(self.driver, str) and self.driver in ("auto", "client", "worker")):
+            raise ValueError(
+                f"Runtime(driver=...) must be 'auto', 'client' or 'worker', got {self.driver!r}"
+            )
+        if self.driver == "worker" and self.stays_in_client:
+            other = "client='local'" if self.client == "local" else "journal=..."
+            raise IncompatibleError(
+                f"Runtime(driver='worker') runs the fit on a worker, but {other} needs it in this "
+                "process: remove one of the two"
+            )
+
+    @property
+    def stays_in_client(self) -> bool:
+        """Whether these settings rule out a driver on a worker."""
+        return self.driver == "client" or self.client == "local" or self.journal is not None
 
     def __repr__(self) -> str:
         given, usual = (

@@ -69,11 +69,11 @@ def in_container(output: Any, X: Any, transformer: Any) -> Any:
     Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
     same applies if X is None, which means that the input was a list of documents.
     """
-    if is_dask_frame(output):
+    requested = get_output_library(transformer)
+    if is_dask_frame(output) or (requested == "default" and is_frame(output) and is_frame(X)):
         return output
     is_sparse = isinstance(output, CategoricalBlock) or issparse(getattr(output, "_meta", output))
     is_sparse |= getattr(transformer, "sparse_output", False) is True
-    requested = get_output_library(transformer)
     if isinstance(output, EncodedRows) and X is not None:
         output.encoding = replace(
             output.encoding, is_of_frame=is_of_frame(X) or requested != "default"

@@ -6,6 +6,8 @@ only when one of them is used.
 
 from __future__ import annotations
 
+import io
+import sys
 import warnings
 from typing import Any
 
@@ -22,11 +24,15 @@ class Commands(click.Group):
         return _commands().get(cmd_name) or super().get_command(ctx, cmd_name)
 
     def invoke(self, ctx: click.Context) -> Any:
-        from dask_dml._cli.common import USER_ERRORS, one_line, print_status
+        from dask_dml._cli.common import USER_ERRORS, one_line, print_error, print_status
 
         def shorten(message: object) -> str:
             return one_line(message, self.get_command(ctx, ctx.invoked_subcommand or ""))
 
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            # On Windows, a redirected stream cannot encode all the names that columns may have.
+            sys.stdout.reconfigure(errors="backslashreplace")
+        as_json = "--json" in ctx.args  # A usage error can occur before the option is parsed.
         with warnings.catch_warnings():
             warnings.showwarning = lambda message, *_, **__: print_status(
                 f"Warning: {shorten(message)}"
@@ -35,15 +41,21 @@ class Commands(click.Group):
                 return super().invoke(ctx)
             except BrokenPipeError:
                 raise
+            except click.UsageError as error:
+                if as_json:
+                    print_error(error, error.format_message())
+                raise
             except USER_ERRORS as error:
+                if as_json:
+                    print_error(error, shorten(error))
                 print_status(f"Error: {shorten(error)}")
                 ctx.exit(1)
 
 
 def _commands() -> dict[str, click.Command]:
-    from dask_dml._cli import cluster_commands, dataset_commands, model_commands
+    from dask_dml._cli import cluster_commands, dataset_commands, deploy_commands, model_commands
 
-    modules = (model_commands, dataset_commands, cluster_commands)
+    modules = (model_commands, deploy_commands, dataset_commands, cluster_commands)
     members = (value for module in modules for value in vars(module).values())
     return {str(value.name): value for value in members if isinstance(value, click.Command)}
 
@@ -57,5 +69,5 @@ def main() -> None:
 
     A store is a path or an fsspec URL, such as s3://bucket/flights.zarr. Results go to stdout and
     progress to stderr. The exit status is 0 on success, 1 on failure (with a one-line error
-    message) and 2 on a usage error.
+    message) and 2 on a usage error. With --json, an error is also printed to stdout as JSON.
     """

@@ -34,6 +34,7 @@ from dask_dml._compat.distributed import fetch_workers, get_versions, is_connect
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._distributed.client import SCHEDULER_ERRORS, current_client
+from dask_dml._distributed.link import measure_link
 from dask_dml._engine.fault_events import TOPIC, FaultEvent
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.chaos import KINDS, compare
@@ -64,8 +65,8 @@ Finding: TypeAlias = tuple[str, str]
 def doctor_command(dataset: str | None) -> None:
     """Check whether a cluster, and optionally a DATASET, are ready for training.
 
-    Checks package versions, plugins, ports, clocks, memory, read speed and block sizes. A remedy is
-    printed for each problem, and the exit status is 1 if any problem is found.
+    Checks package versions, plugins, ports, the link to the workers, clocks, memory, read speed and
+    block sizes. A remedy is printed for each problem, and the exit status is 1 if there is any.
     """
     opened = None if dataset is None else open_dataset(dataset)
     findings = []
@@ -90,6 +91,7 @@ def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[s
     else:
         yield "plugins", _check_plugins(client)
         yield "ports", _check_ports(client)
+        yield "link", _check_link(client)
         yield "clocks", _check_clocks(client)
         yield "memory", _check_memory(client)
     if dataset is not None:
@@ -163,6 +165,17 @@ async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> li
         else:
             await comm.close()
     return missed
+
+
+def _check_link(client: Client) -> Finding:
+    link = measure_link(client)
+    # A slow link needs no remedy, since fits avoid it by themselves.
+    verdict = (
+        "fits are driven from here"
+        if link.is_near
+        else "the link is slow or closed, so workers drive fits"
+    )
+    return f"{link}: {verdict}", ""
 
 
 def _check_clocks(client: Client) -> Finding:

@@ -12,11 +12,14 @@ from itertools import islice
 from typing import Any, TypeVar
 
 import click
+import fsspec
 from distributed import CancelledError, Client, KilledWorker, LocalCluster, Security
 
+from dask_dml._data.zarr.locations import explain_access_errors
 from dask_dml._engine.blas import blas_environment
 from dask_dml._utils.display import plain_json
-from dask_dml.errors import ClusterError, DaskDMLError
+from dask_dml._utils.paths import check_folder, without_secrets
+from dask_dml.errors import ClusterError, DaskDMLError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -107,9 +110,25 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
         yield client
 
 
+def check_output_free(path: str, overwrite: bool) -> None:
+    """Raise an error if an output file or URL exists and must be kept, or its folder does not."""
+    check_folder(path)
+    filesystem, name = fsspec.core.url_to_fs(path)
+    with explain_access_errors(path, {}):
+        if not overwrite and filesystem.exists(name):
+            raise StoreExistsError(
+                f"{without_secrets(path)} exists: use --overwrite or choose another name"
+            )
+
+
 def print_status(line: str) -> None:
     """Print a progress or diagnostic line to stderr."""
     click.echo(line, err=True)
+
+
+def print_error(error: BaseException, message: str) -> None:
+    """Print an error to stdout as JSON."""
+    click.echo(json.dumps({"error": message, "type": type(error).__name__}, indent=2))
 
 
 def one_line(message: object, command: click.Command | None) -> str:
@@ -122,6 +141,7 @@ def one_line(message: object, command: click.Command | None) -> str:
         if isinstance(option, click.Option):
             argument = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
             text = re.sub(argument, partial(_as_option, option.opts[0]), text)
+    text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # The class around an argument goes too.
     return text.replace("pass --", "use --")
 
 

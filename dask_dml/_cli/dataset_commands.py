@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -11,6 +11,7 @@ import click
 import pandas as pd
 from dask.utils import parse_bytes
 
+from dask_dml._base.persistence import load_model
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
@@ -21,13 +22,19 @@ from dask_dml._cli.common import (
     use_cluster,
     wants_json,
 )
+from dask_dml._cli.model_text import describe_model
 from dask_dml._data.chunking import Layout
 from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.io.file_schema import shorten_list
 from dask_dml._data.io.ingest import ingest
+from dask_dml._data.io.read_frame import are_table_files, read_frame
+from dask_dml._data.zarr.archive import open_model
 from dask_dml._data.zarr.atomic_write import load_arrays
-from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import StoreFormatError
-from dask_dml.inspection._profile import compare, profile
+from dask_dml._data.zarr.store import read_manifest
+from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml.inspection._drift import Drift, compare
+from dask_dml.inspection._effects import SEVERITIES
+from dask_dml.inspection._profile import Profile, profile
 
 
 def _parse_chunks(value: str) -> str | int | tuple[int, ...]:
@@ -126,19 +133,14 @@ def info_command(store: str) -> None:
     """Describe a dataset or a model.
 
     For a dataset, this includes its block layout, its size on each worker, and tuning advice. Use
-    `dask dml profile` for column statistics.
+    `dask dml profile` for column statistics. For a model, it lists the steps and the columns.
     """
-    try:
-        dataset = open_dataset(store)
-    except StoreFormatError as error:
-        try:
-            attributes = load_arrays(store)[1]
-        except StoreFormatError:
-            raise error from None
-        print_result(attributes)
-    else:
-        use_cluster()
-        _print_dataset(dataset)
+    if read_manifest(location := open_model(store)).get("kind") == "model":
+        print_result(load_arrays(location)[1], describe_model(load_model(location)))
+        return
+    dataset = open_dataset(store)
+    use_cluster()
+    _print_dataset(dataset)
 
 
 @click.command("repartition")
@@ -203,20 +205,48 @@ def _print_dataset(dataset: Dataset) -> None:
         click.echo(f"\nadvice: {sentence}")
 
 
+plot_option = click.option(
+    "--plot", metavar="FILE", help="Also draw the columns to this file, such as columns.png."
+)
+drop_option = columns_option("--drop", "Column of the input files to exclude.")
+
+
+def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
+    """Return the sources without some columns, each of which must be in at least one of them."""
+    if not drop:
+        return sources
+    if not are_table_files(sources):
+        raise click.UsageError("--drop is for CSV and Parquet files, not datasets: leave it out")
+    frames = [*map(read_frame, sources)]
+    if unknown := [name for name in drop if not any(name in each.columns for each in frames)]:
+        raise click.UsageError(f"--drop {unknown[0]}: neither table has such a column")
+    return [frame.drop(columns=[*drop], errors="ignore") for frame in frames]
+
+
+def _save_plot(result: Profile | Drift, path: str | None) -> None:
+    if path is not None:
+        figure = result.plot()
+        with atomic_path(path) as temporary:
+            figure.savefig(temporary, dpi=150)
+
+
 @click.command("profile")
 @click.argument("store")
+@plot_option
 @cluster_options
 @json_option
-def profile_command(store: str) -> None:
-    """Summarise the columns and blocks of a dataset.
+def profile_command(store: str, plot: str | None) -> None:
+    """Summarise the columns and blocks of a dataset, or of CSV or Parquet files.
 
-    One pass over the data computes the counts, moments and quantiles of each column and the class
-    proportions, and detects outlier blocks. --json also includes the statistics of every block.
+    This computes the counts, moments and quantiles of numbers, the most frequent categories, the
+    range of times and the class proportions, and detects outlier blocks. --json also includes the
+    statistics of every block.
     """
     print_status(f"reading {without_secrets(store)}")
     use_cluster()
     result = profile(store)
-    tables = ("columns", "class_fractions", "target", "outliers", "blocks")
+    _save_plot(result, plot)
+    tables = ("columns", "categories", "times", "class_fractions", "target", "outliers", "blocks")
     fields = {"source": result.source, "n_rows": result.n_rows}
     print_result(fields | {name: _records(getattr(result, name)) for name in tables}, repr(result))
 
@@ -224,20 +254,33 @@ def profile_command(store: str) -> None:
 @click.command("compare")
 @click.argument("old")
 @click.argument("new")
+@click.option(
+    "--fail-on",
+    type=click.Choice(SEVERITIES[1:].tolist()),
+    help="Exit with status 1 if a column or the target has drifted at least this much.",
+)
+@drop_option
+@plot_option
 @cluster_options
 @json_option
-def compare_command(old: str, new: str) -> None:
-    """Measure how a NEW dataset has drifted from an OLD one.
+def compare_command(
+    old: str, new: str, fail_on: str | None, drop: tuple[str, ...], plot: str | None
+) -> None:
+    """Measure how NEW data has drifted from OLD data. Each is a dataset, or CSV or Parquet files.
 
-    One pass over each dataset computes each column's population stability index, the changes in its
-    mean, variance and fraction of missing values, and the changes in the target. The largest
-    changes are listed first.
+    This computes each column's population stability index, the changes in its mean, variance and
+    fraction of missing values, and the changes in the target. The largest changes are listed first.
     """
-    print_status(f"reading {old} and {new}")
+    print_status(f"reading {without_secrets(old)} and {without_secrets(new)}")
     use_cluster()
-    drift = compare(old, new)
+    drift = compare(*_drop_columns([old, new], drop))
+    drift = replace(drift, old=without_secrets(old), new=without_secrets(new)) if drop else drift
+    _save_plot(drift, plot)
     tables = {"columns": _records(drift.columns), "target": _records(drift.target)}
     print_result({"old": drift.old, "new": drift.new, **tables}, repr(drift))
+    if fail_on is not None and (drifted := drift.drifted(fail_on)):
+        print_status(f"Error: drift is {fail_on} or worse in {shorten_list(drifted)}")
+        click.get_current_context().exit(1)
 
 
 def _records(table: pd.DataFrame | None) -> list[dict[Any, Any]] | None:

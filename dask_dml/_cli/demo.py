@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from importlib import import_module
 from multiprocessing import resource_tracker
@@ -25,7 +26,8 @@ from dask_dml._engine.loop import Callback, Event, RoundEnded
 from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.metrics._evaluate import ScoredSamples, compute_metrics, score_rows
+from dask_dml.metrics._evaluate import compute_metrics, score_rows
+from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._plot import plot_history, plot_roc, require_matplotlib
 from dask_dml.preprocessing import TableVectorizer
 
@@ -58,8 +60,9 @@ def run(
     # multiprocessing's resource tracker would warn about the semaphores leaked by the killed
     # worker.
     quiet = {"PYTHONWARNINGS": "ignore::UserWarning:multiprocessing.resource_tracker"}
-    with patch.dict(os.environ, quiet):
-        resource_tracker.ensure_running()
+    if sys.platform != "win32":  # Windows has no such tracker.
+        with patch.dict(os.environ, quiet):
+            resource_tracker.ensure_running()
     options = {"threads_per_worker": 1, "silence_logs": logging.CRITICAL}
     with (
         TemporaryDirectory(prefix="dask-dml-demo-") as scratch,

@@ -20,9 +20,11 @@ from sklearn.base import is_classifier
 from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml import ensemble, linear_model, open_dataset
+from dask_dml._base.jobs import attach, submit
 from dask_dml._base.persistence import load_model, save
 from dask_dml._cli.common import (
     Command,
+    check_output_free,
     cluster_options,
     columns_option,
     get_option,
@@ -37,21 +39,21 @@ from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_fram
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
+from dask_dml._data.inputs import open_rows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model, read_frame, write_frame
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
-from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._data.zarr.store import check_free
+from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._distributed.client import current_client
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
-from dask_dml._monitoring.history import History
 from dask_dml._utils.config import shows_progress_bars
-from dask_dml._utils.pipelines import walk_steps
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml.ensemble._base import TreeEstimator
-from dask_dml.errors import DataError, StoreExistsError
+from dask_dml.errors import DataError
 from dask_dml.linear_model._base import OWN_SOLVERS
-from dask_dml.metrics._evaluate import compute_metrics, score_rows
+from dask_dml.metrics._evaluate import evaluate
 from dask_dml.model_selection import train_test_split
 from dask_dml.preprocessing import TableVectorizer
 
@@ -72,6 +74,27 @@ PARAMETERS: dict[str, tuple[click.ParamType[Any], str]] = {
         "Error size up to which linear-svr ignores errors and huber-regression squares them.",
     ),
     "class_weight": (click.Choice(["balanced"]), "Weight classes inversely to their frequency."),
+}
+# Options of `fit` for the `TableVectorizer` that turns the columns of files into features.
+VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
+    "min_frequency": {
+        "type": click.IntRange(min=1),
+        "help": "Minimum number of rows for a category to get its own feature; by default 2 to 50.",
+    },
+    "max_categories": {
+        "type": click.IntRange(min=1),
+        "help": "Maximum number of categories per column; by default 1000.",
+    },
+    "text": {
+        "type": click.Choice(["drop", "hash"]),
+        "help": "Drop free text, which is the default, or hash its words.",
+    },
+    "splines": {"is_flag": True, "help": "Bin numbers and times, for non-linear effects."},
+    "interactions": {"is_flag": True, "help": "Add features for pairs of columns that interact."},
+    "on_mismatch": {
+        "type": click.Choice(["warn", "raise"]),
+        "help": "What the model does if new files do not match these; by default it warns.",
+    },
 }
 # A classifier rejects a numeric target with more distinct values than this. For speed, the values
 # are counted only in a sample of a dataset, or in the first partition if the input is files.
@@ -233,7 +256,9 @@ def demo_command(directory: Path, days: int | None) -> None:
 
 
 def parameter_options(command: Command) -> Command:
-    """Add a command-line option for each hyperparameter in `PARAMETERS`."""
+    """Add a command-line option for each entry of `PARAMETERS` and `VECTORIZER_OPTIONS`."""
+    for name, settings in reversed(VECTORIZER_OPTIONS.items()):
+        command = click.option(f"--{name.replace('_', '-')}", **settings)(command)
     for name, (kind, meaning) in reversed(PARAMETERS.items()):
         option = f"--{name.replace('_', '-')}"
         command = click.option(option, name, type=kind, help=meaning)(command)
@@ -275,7 +300,15 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
 
 @click.command("fit")
 @stores_argument
-@click.option("--model", required=True, metavar="STORE", help="Output path for the fitted model.")
+@click.option("--model", metavar="STORE", help="Output path for the fitted model.")
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Start the fit on the cluster at --scheduler, and return at once; see `dask dml attach`.",
+)
+@click.option(
+    "--name", metavar="NAME", help="Name of the detached fit; by default a generated one."
+)
 @click.option(
     "--estimator",
     metavar="NAME",
@@ -324,7 +357,9 @@ def _read_settings(estimator_class: Any, settings: Sequence[str]) -> dict[str, A
 @json_option
 def fit_command(
     stores: tuple[str, ...],
-    model: str,
+    model: str | None,
+    detach: bool,
+    name: str | None,
     estimator: str,
     settings: tuple[str, ...],
     target: str | None,
@@ -339,26 +374,68 @@ def fit_command(
     joined by id. CSV and Parquet files may have columns of any type. The columns are converted to
     features automatically, and the saved model applies the same conversion when it predicts.
     """
-    given = {name: value for name, value in parameters.items() if value is not None}
+    if detach and (model is not None or get_option("scheduler") is None):
+        raise click.UsageError(
+            "--detach needs --scheduler and no --model: `dask dml attach` saves the model later"
+        )
+    if not detach and (model is None or name is not None):
+        raise click.UsageError("give --model to save the model, or --detach to --name the fit")
+    encoding = {key: value for key in VECTORIZER_OPTIONS if (value := parameters.pop(key))}
+    given = {option: value for option, value in parameters.items() if value is not None}
     kind = _get_estimator_class(estimator)
     options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
-    for name in given.keys() - kind().get_params().keys():
-        raise click.UsageError(f"{options[name]} is not an option of {estimator}")
+    for option in given.keys() - kind().get_params().keys():
+        raise click.UsageError(f"{options[option]} is not an option of {estimator}")
+    if encoding and not are_table_files(stores):
+        raise click.UsageError(
+            f"{options[next(iter(encoding))]} is for CSV and Parquet files, but a dataset already "
+            "has its features: leave it out"
+        )
+    for option in encoding.keys() & {"splines", "interactions"}:
+        if issubclass(kind, TreeEstimator):
+            raise click.UsageError(f"--{option} is for linear models, and trees do not need it")
     given |= _read_settings(kind, settings)
-    check_free(resolve_location(model), overwrite, "model")
-    history = History()
-    fitted = kind(**given, callbacks=[history, _print_progress])
+    if model is not None:
+        check_model_free(model, overwrite)
+    fitted = kind(**given, callbacks=[_print_progress])
     use_cluster()
     X, y = open_inputs(stores, target, drop, missing)
     if is_classifier(fitted):
         _check_classes(X, y)
-    table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator))
+    table = TableVectorizer(for_trees=isinstance(fitted, TreeEstimator), **encoding)
     whole: Any = fitted if y is None else make_pipeline(table, fitted)
+    if model is None:
+        print_result({"job": submit(whole, X, y, name=name).name})
+        return
     started = time.perf_counter()
     whole.fit(X, y)
-    seconds = time.perf_counter() - started
+    _save_and_describe(whole, model, overwrite, estimator, time.perf_counter() - started)
+
+
+@click.command("attach")
+@click.argument("name")
+@click.option("--model", required=True, metavar="STORE", help="Output path for the fitted model.")
+@cluster_options
+@overwrite_option
+@json_option
+def attach_command(name: str, model: str, overwrite: bool) -> None:
+    """Wait for a fit that `dask dml fit --detach` has started, and save its model."""
+    check_model_free(model, overwrite)
+    if use_cluster() is None:
+        raise click.UsageError("give the cluster on which the fit runs with --scheduler")
+    whole = attach(name).result()
+    *_, fitted = iter_steps(whole)
+    seconds = float(fitted.history_["seconds"].sum())
+    _save_and_describe(whole, model, overwrite, type(fitted).__name__, seconds)
+
+
+def _save_and_describe(
+    whole: Any, model: str, overwrite: bool, estimator: str, seconds: float
+) -> None:
+    """Save a fitted estimator or pipeline to the store ``model``, and print how its fit went."""
     save(whole, model, overwrite=overwrite)
-    fit = history.describe()
+    *_, fitted = iter_steps(whole)
+    fit = fitted._history.describe()
     print_result(
         {
             "model": model,
@@ -412,10 +489,10 @@ def _check_classes(X: Any, y: Any) -> None:
         )
 
 
-def _parse_out(value: str) -> Path:
+def _parse_out(value: str) -> str:
     if Path(value).suffix.lower() not in WRITERS:
         raise click.BadParameter(f"{value} must end in {', '.join(WRITERS)}")
-    return Path(value)
+    return value
 
 
 @click.command("predict")
@@ -426,7 +503,7 @@ def _parse_out(value: str) -> Path:
     required=True,
     metavar="FILE",
     type=_parse_out,
-    help="Output file; its extension selects the format: .csv, .parquet or .npy.",
+    help="Output file or URL; its extension selects the format: .csv, .parquet or .npy.",
 )
 @click.option("--proba", is_flag=True, help="Also write the probability of each class.")
 @columns_option("--keep", "Column of the input files to copy to the output unchanged.")
@@ -441,7 +518,7 @@ def _parse_out(value: str) -> Path:
 def predict_command(
     model: str,
     stores: tuple[str, ...],
-    out: Path,
+    out: str,
     proba: bool,
     keep: tuple[str, ...],
     on_mismatch: str | None,
@@ -464,8 +541,7 @@ def predict_command(
             raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {model} has none")
         for vectorizer in vectorizers:
             vectorizer.set_params(on_mismatch=on_mismatch)
-    if out.exists() and not overwrite:
-        raise StoreExistsError(f"{out} exists: use --overwrite or choose another name")
+    check_output_free(out, overwrite)
     use_cluster()
     columns: dict[str, Any] = {}
     if are_table_files(stores):
@@ -491,12 +567,12 @@ def predict_command(
     columns["prediction"] = fitted.predict(rows)
     if proba:
         columns["proba"] = fitted.predict_proba(rows)
-    if out.suffix.lower() == ".npy":
+    if Path(out).suffix.lower() == ".npy":
         only = "proba" if proba else "prediction"
         columns = {only: columns[only]}
     labels = [f"proba_{label}" for label in fitted.classes_] if proba else []
     n_rows = write_frames(out, (prediction_frame(block, labels) for block in _compute(columns)))
-    print_result({"predictions": str(out), "n_rows": n_rows})
+    print_result({"predictions": without_secrets(out), "n_rows": n_rows})
 
 
 def _read_once(rows: Any) -> Any:
@@ -536,10 +612,11 @@ def evaluate_command(model: str, stores: tuple[str, ...], target: str | None) ->
     """Evaluate a model on a dataset or on files with a known target.
 
     Classification metrics include log loss, accuracy, F1 and, for two classes, ROC AUC. Regression
-    metrics include R2, RMSE and mean absolute error. The dataset's sample weights are used. The
-    targets and predictions of all rows must fit in the memory of this process.
+    metrics include R2, RMSE and mean absolute error. The dataset's sample weights are used.
     """
     fitted = load_model(model)
     use_cluster()
-    scored = score_rows(fitted, *open_inputs(stores, target, fitted=fitted))
-    print_result(compute_metrics(fitted, scored) | {"weighted": scored.sample_weight is not None})
+    X, y = open_inputs(stores, target, fitted=fitted)
+    metrics = evaluate(fitted, X, y)
+    _, weight = open_rows(X, y).target_and_weight(fitted)
+    print_result(metrics | {"weighted": weight is not None})

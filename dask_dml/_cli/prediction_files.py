@@ -30,12 +30,12 @@ def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
     return pd.DataFrame(columns)
 
 
-def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
+def write_frames(path: str | Path, frames: Iterator[pd.DataFrame]) -> int:
     """Write a stream of DataFrames to a single file, and return the total number of rows.
 
-    The path must end in .csv, .parquet or .npy. An existing file is replaced only once the new one
-    is complete. A .npy file gets only the "prediction" column, with shape (n,). If there is no such
-    column, it gets all columns, with shape (n, K).
+    The path or URL must end in .csv, .parquet or .npy. An existing file is replaced only once the
+    new one is complete. A .npy file gets only the "prediction" column, with shape (n,). If there is
+    no such column, it gets all columns, with shape (n, K).
 
     Raises DataError if text predictions are written to .npy, and IngestError if the suffix is
     .parquet but pyarrow is not installed.
@@ -47,7 +47,7 @@ def write_frames(path: Path, frames: Iterator[pd.DataFrame]) -> int:
         return frame
 
     with atomic_path(path) as temporary:
-        WRITERS[path.suffix.lower()](temporary, map(count, frames))
+        WRITERS[Path(path).suffix.lower()](temporary, map(count, frames))
     return sum(lengths)
 
 

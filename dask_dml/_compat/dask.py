@@ -41,6 +41,14 @@ _READERS: dict[Any, Any] = {
 }
 # Dask cannot pickle this reader by value, so it needs a global name.
 FrozenReadParquetPyarrowFS = _READERS[ReadParquetPyarrowFS]
+# Subclasses of Dask's sorts that the optimiser does not move a filter past. It does so only in some
+# computations, and the sort then cuts its partitions at the quantiles of different rows.
+_SORTS: dict[Any, Any] = {
+    sort: type(
+        f"Frozen{sort.__name__}", (sort,), {"_filter_passthrough_available": lambda *_: False}
+    )
+    for sort in (SetIndex, SortValues)
+}
 
 
 def _freeze_sort(sort: Any) -> Any:

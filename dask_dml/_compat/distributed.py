@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import dask
 from dask.utils import parse_timedelta
-from distributed import Client, Future, SpecCluster, Status, Worker
+from distributed import Client, Future, LocalCluster, Nanny, SpecCluster, Status, Worker
+from distributed.client import _current_client
 from distributed.protocol.pickle import dumps, loads
 from distributed.protocol.serialize import Serialize
 from distributed.scheduler import WorkerState
@@ -29,25 +30,33 @@ __all__ = [
     "Serialize",
     "WorkerState",
     "address_of",
+    "adopt_keys",
     "call_handler",
     "call_scheduler",
     "cancel_keys",
     "client_of",
+    "connect_from_worker",
     "connection_pool",
     "dumps",
     "fetch_removal",
     "fetch_workers",
+    "gather_shielded",
     "get_ip",
     "get_versions",
     "in_loop",
     "is_connected",
     "is_loop_closed",
+    "is_reconnecting",
     "keep_planned_workers",
     "loads",
+    "reconnecting_for",
     "restore_workers",
+    "run_on_worker",
     "run_without_waiting",
+    "runs_its_workers",
     "shorten_batch_interval",
     "task_pool",
+    "using_client",
     "warn_clients",
 ]
 
@@ -62,6 +71,21 @@ _CHECK_S = 1.0
 
 
 # -- event loops and remote procedure calls -------------------------------------------------------
+
+
+async def gather_shielded(
+    client: Client, futures: Iterable[Future[T]], direct: bool | None
+) -> list[T]:
+    """Fetch the results of finished tasks. Unlike `Client.gather`, this is safe to cancel.
+
+    Dask combines concurrent gathers into one request. Cancelling one of them cancels the others,
+    and if the request has not started yet, also every later gather of the client.
+    """
+    gathering = client.gather(list(futures), direct=direct, asynchronous=True)
+    (results,) = await asyncio.shield(asyncio.gather(gathering, return_exceptions=True))
+    if isinstance(results, BaseException):
+        raise results
+    return list(results)
 
 
 def in_loop(node: Client | Worker, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
@@ -103,6 +127,21 @@ async def call_handler(
         return error
 
 
+async def run_on_worker(
+    pool: Callable[[str], Any],
+    worker: str,
+    limit_s: float,
+    function: Callable[..., Any],
+    *args: Any,
+) -> Any:
+    """Like `Client.run` for one worker, but not through the scheduler; see `call_handler`."""
+    message = {"function": dumps(function), "args": dumps(args)}
+    reply = await call_handler(pool, worker, "run", limit_s, **message)
+    if isinstance(reply, Exception):
+        return reply
+    return reply["result"] if reply["status"] == "OK" else RuntimeError(reply["exception_text"])
+
+
 # -- clients --------------------------------------------------------------------------------------
 
 
@@ -115,6 +154,59 @@ def client_of(get: Callable[..., Any] | None) -> Client | None:
 def is_connected(client: Client) -> bool:
     """Whether a client is connected to a scheduler."""
     return bool(client.status == "running")
+
+
+def is_reconnecting(client: Client) -> bool:
+    """Whether a client has lost its scheduler and is trying to connect again."""
+    return bool(client.status == "connecting")
+
+
+@contextmanager
+def reconnecting_for(client: Client, patience_s: float) -> Iterator[None]:
+    """Make a client that loses its scheduler try to reconnect for this long, before it closes."""
+    # Several fits may share the client, so the list holds its own timeout and one for each fit.
+    timeouts_s = vars(client).setdefault("_dml_timeouts_s", [client._timeout])
+    timeouts_s.append(patience_s)
+    client._timeout = max(timeouts_s)
+    try:
+        yield
+    finally:
+        timeouts_s.remove(patience_s)
+        client._timeout = max(timeouts_s)
+
+
+@contextmanager
+def using_client(client: Client) -> Iterator[None]:
+    """Like `Client.as_current`, but without changing the configuration of the whole process."""
+    token = _current_client.set(client)
+    try:
+        yield
+    finally:
+        _current_client.reset(token)
+
+
+def connect_from_worker(worker: Worker) -> Client:
+    """Return a new client of a worker's scheduler, which the worker's tasks do not get to see."""
+    return Client(
+        worker.scheduler.address,
+        name="worker",  # With this name, Dask presents the worker's TLS certificate.
+        security=worker.security,
+        set_as_default=False,
+        direct_to_workers=True,
+    )
+
+
+def adopt_keys(client: Client, keys: Iterable[Hashable]) -> None:
+    """Have the scheduler report to a client on futures that it created from their keys alone."""
+    client._send_to_scheduler({"op": "client-desires-keys", "keys": [*keys], "client": client.id})
+
+
+def runs_its_workers(client: Client) -> bool:
+    """Whether the workers of a client's cluster were started by this process, on this machine."""
+    cluster: Any = client.cluster
+    workers = [*cluster.workers.values()] if isinstance(cluster, SpecCluster) else []
+    is_local = bool(workers) and all(isinstance(each, Nanny | Worker) for each in workers)
+    return is_local or isinstance(cluster, LocalCluster)
 
 
 def address_of(client: Client) -> str:

@@ -225,6 +225,7 @@ class ArraySource(WholeRows):
     sample_weight: NDArray[np.generic] | None
     feature_names: tuple[str, ...]
     row_chunks: tuple[int, ...]
+    offset: NDArray[np.float64] | None = None  # see `DaskSource`
 
     @property
     def block_nbytes(self) -> tuple[float, ...]:
@@ -282,6 +283,7 @@ class DaskSource:
     - ``chunk_parties``: the party that owns each row chunk; may be empty.
     - ``read_nbytes``: see `Source`.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
+    - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
     """
 
     parts: tuple[da.Array, ...]
@@ -294,6 +296,7 @@ class DaskSource:
     chunk_parties: tuple[str, ...] = ()
     read_nbytes: float = 0.0
     min_parts: int = MIN_PARTS
+    offset: da.Array | None = None
 
     @cached_property
     def columns(self) -> ColumnLayout:
@@ -453,6 +456,7 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
         source.y.rechunk({0: rows}),
         None if weight is None else weight.rechunk((rows,)),
         source.feature_names,
+        offset=None if source.offset is None else source.offset.rechunk((rows,)),
     )
 
 
@@ -473,6 +477,7 @@ def dask_source(
     y: da.Array,
     sample_weight: da.Array | None,
     feature_names: Sequence[str] | None,
+    offset: da.Array | None = None,
 ) -> DaskSource:
     """Build a source from dask arrays, rechunking y and the weights to match the rows of X.
 
@@ -481,7 +486,8 @@ def dask_source(
     x1, ... Raises DataError if the dimensions or lengths do not match.
     """
     parts: tuple[da.Array, ...] = (X,) if isinstance(X, da.Array) else tuple(X)
-    columns = {"y": y} if sample_weight is None else {"y": y, "sample_weight": sample_weight}
+    given = {"y": y, "sample_weight": sample_weight, "offset": offset}
+    columns = {name: column for name, column in given.items() if column is not None}
     for name, column in columns.items():
         if column.ndim != 1 and not (name == "y" and column.ndim == 2):
             raise DataError(f"{name} must have 1 dimension, found {column.ndim}: {column.shape}")
@@ -494,7 +500,8 @@ def dask_source(
         raise DataError(
             f"X has shape {(n_rows, n_columns)}: at least one row and one column are needed"
         )
-    return DaskSource(parts, aligned["y"], aligned.get("sample_weight"), names)
+    weight = aligned.get("sample_weight")
+    return DaskSource(parts, aligned["y"], weight, names, offset=aligned.get("offset"))
 
 
 def _check_matrix(X: da.Array) -> da.Array:

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
 # Each task of a tree reduction adds up this many results, which its worker must hold at once.
-_REDUCTION_FAN_IN = 8
+REDUCTION_FAN_IN = 8
 # Key prefix of the keep-alive tasks, which signal to the cluster that a job is running.
 KEEPALIVE_PREFIX = "dml-under-way-"
 # No worker provides this Dask resource, so a task that requires it stays pending forever.
@@ -206,20 +206,20 @@ def make_interrupt_guard() -> Callable[[Any], None]:
 
 
 @contextmanager
-def using_cluster() -> Iterator[Any | None]:
-    """Wait until the current cluster has workers, and mark it as busy inside this context.
+def using_cluster(client: Any = None, limit_s: float = WORKER_WAIT_S) -> Iterator[Any | None]:
+    """Wait until a cluster has workers, and mark it as busy inside this context.
 
-    Yields the client, or None if Dask computes in this process. Raises NoWorkersError if no worker
-    could accept a task within five minutes.
+    Yields ``client``, which defaults to the current one, or None if Dask computes in this process.
+    Raises NoWorkersError if no worker could accept a task within ``limit_s`` seconds.
     """
-    client = cluster_client()
+    client = client or cluster_client()
     if client is None:
         yield None
         return
     keepalive = submit_keepalive(client)
     try:
         address = address_of(client)
-        wait_for_workers(client, lambda: detect_shortage(fetch_workers(client), address))
+        wait_for_workers(client, lambda: detect_shortage(fetch_workers(client), address), limit_s)
         run_without_waiting(client, make_interrupt_guard())
         yield client
     finally:
@@ -264,6 +264,6 @@ def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
     merge = delayed(reduce, pure=False)
     while len(parts) > 1:
-        starts = range(0, len(parts), _REDUCTION_FAN_IN)
-        parts = [merge(operator.add, parts[at : at + _REDUCTION_FAN_IN]) for at in starts]
+        starts = range(0, len(parts), REDUCTION_FAN_IN)
+        parts = [merge(operator.add, parts[at : at + REDUCTION_FAN_IN]) for at in starts]
     return run([*parts], is_local)[0]

@@ -27,6 +27,7 @@ from dask_dml.errors import DataError
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
+_FEDERATED_LAYER = "dml-federated"
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -70,6 +71,20 @@ class Sliced:
 
     def __dask_tokenize__(self) -> str:
         return self.name
+
+
+def with_whole_samples(X: da.Array) -> da.Array:
+    """Return the array chunked along its first axis only."""
+    whole: da.Array = X.rechunk(dict.fromkeys(range(1, X.ndim), -1))
+    return X if X.npartitions == X.numblocks[0] else whole
+
+
+def flatten_samples(X: Any) -> Any:
+    """Reshape an array of shape (n, ...) to (n, p). A dask array keeps its row chunks."""
+    width = math.prod(X.shape[1:])
+    if not isinstance(X, da.Array):
+        return np.asarray(X).reshape(len(X), width)
+    return map_rows(flatten_samples, with_whole_samples(X), X.dtype, width)
 
 
 def ravel_column(values: da.Array, argument: str) -> da.Array:
@@ -167,16 +182,22 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
 
 
 def map_rows(
-    function: Callable[[Any], Any], X: Any, dtype: Any, width: int | tuple[int, ...] = 0
+    function: Callable[..., Any],
+    X: Any,
+    dtype: Any,
+    width: int | tuple[int, ...] = 0,
+    column: Any = None,
 ) -> Any:
     """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
 
     ``dtype`` and ``width`` describe the function's output. For n rows, its shape is (n,) if
     ``width`` is 0, (n, width) for any other integer, and (n, *width) for a tuple. A function that
-    holds a large model is sent to each worker only once.
+    holds a large model is sent to each worker only once. If there is a ``column`` with the same row
+    chunks as X, the function gets its values as a second argument.
     """
+    others = () if column is None else (column,)
     if not isinstance(X, da.Array):
-        return function(X)
+        return function(X, *others)
     widths = width if isinstance(width, tuple) else (width,) * (width > 0)
     axes = dict(zip("klm", widths, strict=False))
     mapped: da.Array = da.blockwise(
@@ -185,7 +206,9 @@ def map_rows(
         sent_once_if_large(function),
         None,
         X,
-        "ij",
+        "ijabcdefgh"[: X.ndim],
+        *((column, "i") if others else ()),
+        align_arrays=False,
         new_axes=axes,
         concatenate=False,  # Concatenating would expand category codes to dense one-hot columns.
         token=funcname(function).strip("_"),  # The dashboard shows this name.
@@ -195,15 +218,31 @@ def map_rows(
     return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
 
 
-def _apply_to_single_block(function: Callable[[Any], Any], blocks: list[Any]) -> Any:
-    (block,) = blocks
-    return function(block)
+def _apply_to_single_block(function: Callable[..., Any], block: Any, *others: Any) -> Any:
+    while isinstance(block, list):  # Dask nests the block in one list for each axis but the first.
+        (block,) = block
+    return function(block, *others)
 
 
 def known_lengths(rows: Any) -> tuple[int, ...] | None:
     """Return the number of rows in each chunk of a dask array, or None if unknown."""
     is_known = isinstance(rows, da.Array) and not np.isnan(rows.shape[0])
     return rows.chunks[0] if is_known else None
+
+
+def mark_federated(array: da.Array) -> da.Array:
+    """Return the same array, marked as holding rows that must not reach another party's workers.
+
+    The mark is an empty layer of the graph, which every array that is derived from it inherits.
+    """
+    mark = HighLevelGraph({_FEDERATED_LAYER: {}}, {_FEDERATED_LAYER: set()})
+    graph = HighLevelGraph.merge(array.dask, mark)
+    return da.Array(graph, array.name, array.chunks, meta=array._meta)
+
+
+def is_federated(array: da.Array) -> bool:
+    """Whether an array is derived from a result of `mark_federated`."""
+    return _FEDERATED_LAYER in array.dask.layers
 
 
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:

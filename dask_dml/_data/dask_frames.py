@@ -22,7 +22,7 @@ from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Alias
 
 from dask_dml._data.compute import run, sent_once_if_large
-from dask_dml._data.dask_arrays import LazyRows, known_lengths
+from dask_dml._data.dask_arrays import LazyRows, known_lengths, with_whole_samples
 from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import as_dense, empty_csr, is_csr
@@ -72,6 +72,22 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
     mapped = frame.map_partitions(function, meta=function(frame._meta))
     mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
     return mapped
+
+
+def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other: Any) -> Any:
+    """Apply a function to the partitions of two dask frames, paired by position and not by index.
+
+    Returns None unless both come from the same source, since their partitions could then differ.
+    """
+    if not (is_dask_frame(frame) and is_dask_frame(other)):
+        return None
+    from dask_dml._compat.dask import freeze_partitions, share_source
+
+    first, second = frozen = freeze_partitions(frame, other)
+    if not share_source(frozen):
+        return None
+    meta = function(first._meta, second._meta)
+    return first.map_partitions(function, second, meta=meta, align_dataframes=False)
 
 
 def _known_partitions(frame: Any) -> tuple[int, ...] | None:
@@ -174,6 +190,11 @@ class EncodedRows(LazyRows):
         """The dataset that these rows come from, if any."""
         return self.encoding.dataset
 
+    @property
+    def is_rebuildable(self) -> bool:
+        """Whether `of_frame` would give these rows again: they are not persisted or modified."""
+        return not self.is_persisted and self.name == self.encoded_name
+
     def __array__(self, dtype: Any = None, copy: bool | None = None, **options: Any) -> Any:
         values: Any = self.compute()
         return np.asarray(values.toarray() if is_csr(values) else values, dtype)
@@ -196,7 +217,7 @@ class EncodedRows(LazyRows):
         columns : sequence, optional
             Column names. The default is the feature names, or 0, 1, ... for probabilities.
         """
-        if self.is_persisted or self.name != self.encoded_name:
+        if not self.is_rebuildable:
             raise DataError(
                 "to_frame() cannot align rows that were persisted or changed in place: call it "
                 "first, and persist or change the DataFrame"
@@ -441,5 +462,4 @@ def open_blocks(X: Any) -> da.Array:
         names = X.columns if X.ndim == 2 else [X.name]
         encoding = FrameEncoding(X, unchanged, names, np.dtype(np.float64), 8 * len(names), lengths)
         return EncodedRows.of_frame(encoding)
-    whole: da.Array = X if X.numblocks[1] == 1 else X.rechunk({1: -1})
-    return whole
+    return with_whole_samples(X)

@@ -69,6 +69,8 @@ ANY_FORM = NumberFormat("")
 # A text column is treated as numbers or times if at least this fraction of its values can be
 # parsed. The remaining values may be missing-value markers.
 NEARLY_ALL = 0.95
+# R has no other way to mark a missing integer, and its tables reach Python with this value.
+R_MISSING_INTEGER = -(2**31)
 _PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
 # These match dates without separators. The year comes last in 052023 and 31122024, and first in
 # 202305 and 20241231.
@@ -231,7 +233,12 @@ def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDA
     Raises a DataError that lists any non-numeric columns.
     """
     if not is_sparse and all(isinstance(d, np.dtype) and d.kind in "biuf" for d in frame.dtypes):
-        return np.ascontiguousarray(frame.to_numpy(dtype=dtype))
+        block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
+        for j in (j for j, each in enumerate(frame.dtypes) if each.kind == "i"):
+            if (block[:, j] == R_MISSING_INTEGER).any():  # In float32, its neighbours match too.
+                block = np.require(block, requirements="W")
+                block[:, j] = _mask_missing_integers(frame.iloc[:, j])
+        return block
     columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
     types = ((column.name, type_of(column)) for column in columns)
     _refuse_columns({name: kind for name, kind in types if kind not in (*NUMERIC, "")})
@@ -239,7 +246,7 @@ def frame_block(frame: pd.DataFrame, dtype: Any, is_sparse: bool = False) -> NDA
         return scipy.sparse.hstack([_sparse_column(c, dtype) for c in columns], format="csr")
     block = np.empty(frame.shape, dtype)
     for j, column in enumerate(columns):
-        block[:, j] = plain_values(column, "X")
+        block[:, j] = plain_values(_mask_missing_integers(column), "X")
     return block
 
 
@@ -341,7 +348,25 @@ def plain_column(column: pd.Series[Any]) -> Any:
             return pd.Series(plain, column.index)
     if isinstance(dtype, pd.PeriodDtype):
         return column.astype(dtype).dt.to_timestamp()
-    return column
+    return _mask_missing_integers(column)
+
+
+def _mask_missing_integers(column: pd.Series[Any]) -> pd.Series[Any]:
+    if not (isinstance(column.dtype, np.dtype) and column.dtype.kind == "i"):
+        return column
+    is_missing = column.to_numpy() == R_MISSING_INTEGER
+    return column.mask(is_missing) if is_missing.any() else column
+
+
+def as_list(array: Any) -> list[Any]:
+    """Convert a short NumPy or pandas array to a list of Python values."""
+    if hasattr(array, "__arrow_array__") and array.dtype.kind in "OU" and array.dtype.type is str:
+        return list(array.__arrow_array__().to_pylist())  # five times as fast as pandas
+    return (
+        array.tolist()
+        if isinstance(array, np.ndarray)
+        else [*map(array.__getitem__, range(len(array)))]
+    )
 
 
 def as_text(values: Any) -> Any:
@@ -408,6 +433,8 @@ def _read_text(text: Any, form: NumberFormat) -> NDArray[np.float64]:
 
 
 def _read_float(value: Any, form: NumberFormat) -> float:
+    if type(value) is float:
+        return value
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, np.timedelta64):
@@ -416,9 +443,11 @@ def _read_float(value: Any, form: NumberFormat) -> float:
         if value in BOOLEANS or value.isdecimal():  # This also reads "01067" as 1067.
             return float(BOOLEANS.get(value, value))
         return parse_text.read_number(value, form)
+    if isinstance(value, int | np.integer) and value == R_MISSING_INTEGER:
+        return np.nan
     try:
         return float(value)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, OverflowError):
         return np.nan
 
 
@@ -487,25 +516,32 @@ def read_codes(
 
     Values that are not in ``codes`` get the code ``other``. Missing values get ``missing``.
     """
-    indices: Any = range(len(column))
+    indices: Any = slice(-1)
     categories: Any = column
     if not isinstance(column, list):
         indices, categories = factorise(column)
         categories = categories.tolist()
     category_codes = []
     for category in categories:
-        name = category_name(category)
-        code = codes[name] if name in codes else codes.get(plain_name(name), other)
-        category_codes.append(missing if is_missing_value(category) else code)
+        if not isinstance(category, str) and is_missing_value(category):
+            category_codes.append(missing)
+        else:
+            name = category_name(category)
+            category_codes.append(
+                codes[name] if name in codes else codes.get(plain_name(name), other)
+            )
     # A missing value has index -1, which selects the appended last entry.
     row_codes: NDArray[np.int32] = np.array([*category_codes, missing], np.int32)[indices]
     return row_codes
 
 
 def is_missing_value(value: Any) -> bool:
-    """Whether a value is None, NaN, or pandas' NA or NaT."""
+    """Whether a value is None, NaN, pandas' NA or NaT, or the missing integer of R."""
     import pandas as pd
 
+    if isinstance(value, int | np.signedinteger):
+        # NumPy counts a timedelta as an integer.
+        return not isinstance(value, np.timedelta64) and bool(value == R_MISSING_INTEGER)
     is_nan = isinstance(value, float | np.floating | Decimal) and value != value
     return value is None or value is pd.NA or value is pd.NaT or is_nan
 

@@ -125,6 +125,7 @@ class Rows:
     X: Any
     y: Any = None
     sample_weight: Any = None
+    offset: Any = None  # a number for each row that is added to a model's raw predictions
 
     @cached_property
     def dataset(self) -> Any:
@@ -208,6 +209,8 @@ class Rows:
         if isinstance(self.X, NamedBlock):
             return self.X.plain
         X = read_local_features(self.X)
+        if type(X) is np.ndarray and X.ndim == 2 and X.size and X.dtype in _FLOATS:
+            return X  # `check_array` would do the same, but takes longer than predicting a row.
         return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
 
     def to_score(self, estimator: Any) -> tuple[Any, Any, Any]:
@@ -244,13 +247,15 @@ class Rows:
         if isinstance(X, EncodedRows):
             X = X.with_lengths()
         if dataset is None:
-            rows = lazy_arrays(X=X, y=y, sample_weight=weight)
+            rows = lazy_arrays(X=X, y=y, sample_weight=weight, offset=self.offset)
             parts: Any = rows["X"]
         else:
-            rows = lazy_arrays(y=y, sample_weight=weight)
+            rows = lazy_arrays(y=y, sample_weight=weight, offset=self.offset)
             parts = dataset.parts if isinstance(dataset, OwnedDataset) else dataset.X
-        target = rows["y"] if estimator._is_multi_output else ravel_column(rows["y"], "y")
-        source = dask_source(parts, target, rows.get("sample_weight"), self.names)
+        target = rows["y"] if _takes_target_columns(estimator) else ravel_column(rows["y"], "y")
+        source = dask_source(
+            parts, target, rows.get("sample_weight"), self.names, rows.get("offset")
+        )
         if isinstance(X, EncodedRows):
             # The array's shape does not reveal how many bytes a row takes before or after encoding,
             # so we take both sizes from `X.encoding`.
@@ -293,7 +298,7 @@ class Rows:
         # same length, so that it still compares the numbers of rows in X and y.
 
         X = np.empty((len(self.X), 1)) if is_encoded else read_local_features(self.X)
-        checks = {"multi_output": estimator._is_multi_output, "y_numeric": is_numeric}
+        checks = {"multi_output": _takes_target_columns(estimator), "y_numeric": is_numeric}
         X, y = check_X_y(X, y, **_CHECKS, **checks, estimator=estimator)
         X, names = self.X.plain if is_encoded else X, self.names
         X = as_csr(X, X.dtype) if is_csr(X) else X
@@ -309,7 +314,30 @@ class Rows:
                 raise DataError(f"sample_weight.shape == {weight.shape}, expected ({n_rows},)!")
         value_nbytes = matrix_nbytes(X) / (n_rows * n_columns)
         grid = choose_grid(n_rows, n_columns, value_nbytes, memory_bytes=_GRID_BYTES)
-        return ArraySource(X, y, weight, tuple(names or default_names(n_columns)), grid.row_chunks)
+        offset = None if self.offset is None else check_offset(self.offset, n_rows)
+        feature_names = tuple(names or default_names(n_columns))
+        return ArraySource(X, y, weight, feature_names, grid.row_chunks, offset)
+
+
+def _takes_target_columns(estimator: Any) -> bool:
+    # A custom model that declares no kind of target gets y as it is.
+    return bool(estimator._is_multi_output or estimator._target_kind is TargetKind.NONE)
+
+
+def check_offset(offset: Any, n_rows: int) -> NDArray[np.float64]:
+    """Return an offset in memory as floats, or raise DataError unless it has one for each row."""
+    values = plain_values(offset, "offset")
+    if values.shape != (n_rows,) or values.dtype.kind not in "biuf":
+        raise DataError(
+            f"offset has shape {values.shape} and dtype {values.dtype}, expected {n_rows} numbers: "
+            "give one for each row of X"
+        )
+    if len(bad := np.flatnonzero(~np.isfinite(values))):
+        raise DataError(
+            f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
+            "leave out these rows, such as those with an exposure of 0"
+        )
+    return np.require(values, np.float64, ["C", "A"])
 
 
 def _make_zeros(X: Any) -> NDArray[np.int8]:

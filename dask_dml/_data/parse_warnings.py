@@ -24,7 +24,7 @@ _TOPIC = "dml-unread"
 # Maximum number of columns to list in one warning.
 _MAX_LISTED_COLUMNS = 20
 # Stack frames in these packages are skipped when looking for the user's call site.
-_LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.")
+_LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.", "contextlib.")
 
 
 # The type of a function that turns the problems found in a table into one warning message per
@@ -48,6 +48,11 @@ def warned_once() -> Iterator[None]:
 def warn_of_data(message: str) -> None:
     """Warn at the user's call site. Inside a task, forward the warning to the cluster's clients."""
     _warn(message, _get_call_site())
+
+
+def warn_at_call_site(message: str, category: type[Warning]) -> None:
+    """Issue a warning that points to the line from which the user called this package."""
+    warnings.warn_explicit(message, category, *_get_call_site())
 
 
 def warn_of_columns(problems: Mapping[str, str], title: str = "") -> None:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from enum import Enum
 
 # This hint is appended to the error when a regression target contains strings.
-TEXT_ADVICE = "to predict classes, use a classifier such as LogisticRegression"
+TEXT_ADVICE = (
+    "to predict classes, use a classifier such as LogisticRegression, or give a custom model "
+    "scikit-learn's ClassifierMixin"
+)
 
 
 class TargetKind(Enum):

@@ -44,7 +44,15 @@ from dask_dml._data.block_source import (
 from dask_dml._distributed.client import wait_for_futures
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
-from dask_dml._engine.query import Node, Query, ShardResult, Step, cut_block, open_block
+from dask_dml._engine.query import (
+    Node,
+    Query,
+    ShardResult,
+    StaleBlockError,
+    Step,
+    cut_block,
+    open_block,
+)
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml.errors import ClusterError
 
@@ -143,6 +151,7 @@ class BlockManager:
         self._n_ahead = READ_AHEAD
         self.placed: dict[int, str] = {}
         self._data: list[_BlockData] = []
+        self._keys: list[BlockKeys] = []  # the cached result of `keys`
         self._steps: list[Step] = []
         # The futures that this fit has created, tracked so that `release` can free them.
         self._run_futures: WeakSet[Future[Any]] = WeakSet()
@@ -307,6 +316,7 @@ class BlockManager:
             is_owned=bool(self._columns.party(column_block)),
         )
         self._run_futures.add(future)
+        self._keys = []  # The new value is about to replace a part of a block.
         return future
 
     def derive(self, step: Step) -> None:
@@ -549,7 +559,10 @@ class BlockManager:
 
     def keys(self) -> Sequence[BlockKeys]:
         """Return the Dask keys and row range of each block. Not for vertically partitioned data."""
-        return [BlockKeys(number, held.keys, held.rows) for number, held in enumerate(self._data)]
+        # The list is reused until a block moves, because the RPC client caches by its identity.
+        if not self._keys:
+            self._keys = [BlockKeys(n, held.keys, held.rows) for n, held in enumerate(self._data)]
+        return self._keys
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks whose data is stored under any of the given Dask keys."""
@@ -575,19 +588,23 @@ def _evaluate_shard(
     held: Sequence[Any],
     steps: Sequence[Sequence[Step]],
     n_ahead: int,
-) -> ShardResult[Any]:
+) -> ShardResult[Any] | None:
     """Evaluate a query on a shard, which is the group of blocks that one task processes.
 
     If block ``numbers[i]`` is in memory, ``held[i]`` contains its arguments for `cut_block`.
     Otherwise ``held[i]`` is a function that reads the block, and ``steps[i]`` is applied after
     reading it. Up to ``n_ahead`` blocks are prefetched in the background.
+    Returns None if ``query`` is a `Query.delta` that the blocks cannot use.
     """
     blocks = (
         source if callable(source) else cut_block(number, *source)
         for number, source in zip(numbers, held, strict=True)
     )
     opened = map(open_block, numbers, read_ahead(blocks, n_ahead), steps)
-    return query.evaluate_shard(n_blocks, opened, get_worker().address)
+    try:
+        return query.evaluate_shard(n_blocks, opened, get_worker().address)
+    except StaleBlockError:
+        return None
 
 
 def find_persisted_ancestor(

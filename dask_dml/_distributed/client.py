@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from distributed import Client, Future, default_client, get_worker, wait
 
-from dask_dml._compat.distributed import in_loop, is_connected
+from dask_dml._compat.distributed import in_loop, is_connected, using_client
 
 T = TypeVar("T")
 
@@ -69,7 +69,7 @@ async def wait_in_loop(
 ) -> None:
     """Await futures in the client's event loop. Raises the same errors as `distributed.wait`."""
     # `wait` uses the default client, which may be connected to a different cluster.
-    with client.as_current():
+    with using_client(client):
         waiting = wait(list(futures), timeout=timeout_s)
     await waiting
 

@@ -18,8 +18,10 @@ from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._compat.distributed import address_of, fetch_removal, get_ip, shorten_batch_interval
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
+from dask_dml._distributed.driver import current_driver
 from dask_dml._distributed.faults.monitor_client import FaultLog, MonitorClient
 from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._distributed.link import Link, measure_link
 from dask_dml._distributed.load_balancer import (
     MAX_SHARDS,
     USUAL_ROUNDS,
@@ -30,9 +32,9 @@ from dask_dml._distributed.load_balancer import (
     limit_capacity,
 )
 from dask_dml._distributed.retries import straggler_limit_s
-from dask_dml._distributed.round import ClusterRound, Shard
+from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import RPCClient, RPCResult
-from dask_dml._distributed.tasks import TaskSubmitter, new_run_id
+from dask_dml._distributed.tasks import Shard, TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
 from dask_dml._engine.fault_events import FaultEvent
@@ -46,6 +48,8 @@ from dask_dml._engine.query import (
     Stopwatch,
     Summable,
     check_aggregate,
+    count_bytes,
+    list_needed_blocks,
 )
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, DaskDMLError
@@ -60,13 +64,18 @@ _PROCESS_BYTES = 450_000_000
 # Reading a partition of a table needs memory for this many copies of it: the file content, the
 # dataframe and the encoded features.
 _COPIES_READ = 3
-# If a round has more than `_FEW_SHARDS` tasks and each result is larger than `_LARGE_BYTES`, the
-# results are summed on the workers, and only the total is sent to the client.
+# If a round has more than `_FEW_SHARDS` tasks whose results together exceed `_LARGE_BYTES`, the
+# results are summed on the workers, and only the total is sent to the driver.
 _LARGE_BYTES = 4 * 1024 * 1024
 _FEW_SHARDS = 2
+# RPC results above this size are summed along a narrow tree; see `FAN_OUT_BULKY`.
+_BULKY_BYTES = 1024 * 1024
 # `ClusterExecutor.chain` splits its sequential pass over the blocks into at least this many rounds.
 # More rounds add overhead, while fewer rounds mean more repeated work when a worker is lost.
 _CHAIN_ROUNDS = 16
+# The timeout of an RPC is based on this many recent rounds. Their duration counts as at most
+# `_MAX_USUAL_S` seconds, since the first round of a kind includes loading and compilation.
+_RECENT_ROUNDS, _MAX_USUAL_S = 32, 2.0
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
 # Limits the number of tasks when the data is partitioned vertically. Each task sends a gradient of
@@ -110,15 +119,23 @@ class ClusterExecutor(Executor):
         # For each kind of query (`Query.label`), we record the durations of its earlier rounds and
         # the size of its latest result.
         self._rounds_s: dict[str, list[float]] = {}
+        self._busy_s: dict[str, list[float]] = {}  # compute times of the busiest worker, likewise
+        # The latest shards, and the placement and numbers of shards from which they were cut.
+        self._shards: list[Shard] = []
+        self._cut_from: tuple[dict[int, str], dict[str, int]] = {}, {}
         self._n_rounds_so_far = 0
         self._result_nbytes: dict[str, int] = {}
         # Maps each BLAS library seen so far to one of the workers that use it.
         self._blas_users: dict[str, str] = {}
         with ExitStack() as opened:
             opened.enter_context(claim_cluster(client))
+            driver = current_driver()
+            self.host = "" if driver is None else driver.address  # the driver's worker, if any
+            self._rpc = RPCClient(client, self.run_id, len(self.block_nbytes), self.host)
+            opened.callback(self._rpc.close)
             parties = list(filter(None, self._blocks_of))
             self.workers = WorkerRegistry(
-                client, self.policy.wait_for_workers_s, parties, sum(self.block_nbytes)
+                client, self.policy.wait_for_workers_s, parties, sum(self.block_nbytes), self.run_id
             )
             self._unavailable = self.workers.paused
             self.is_resident = self._fits_in_memory()
@@ -134,8 +151,8 @@ class ClusterExecutor(Executor):
             opened.callback(self.blocks.release)
             # The same object as `blocks` if the data is partitioned vertically, otherwise None.
             self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
-            self._rpc = RPCClient(client, self.monitor, self.run_id, len(self.block_nbytes))
-            opened.callback(self._rpc.close)
+            self.link = measure_link(client) if driver is None else Link(0.0)
+            self.slow_link = "" if self.link.is_near else str(self.link)
             self.blocks.load()
             self._opened = opened.pop_all()
 
@@ -143,21 +160,23 @@ class ClusterExecutor(Executor):
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
         watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
         shards = self._cut_shards(1 if query.is_collective or query.is_bulky else MAX_SHARDS)
-        is_large = (
-            self.parts is None
-            and len(shards) > _FEW_SHARDS
-            and (self._result_nbytes.get(kind) or query.result_nbytes) > _LARGE_BYTES
-        )
+        if (needed := list_needed_blocks(query, len(self.block_nbytes))) is not None:
+            shards = [(at, own) for at, blocks in shards if (own := _intersect(blocks, needed))]
+        nbytes = self._result_nbytes.get(kind) or query.result_nbytes
+        is_large = query.is_bulky or nbytes * len(shards) > _LARGE_BYTES
+        is_large &= self.parts is None and len(shards) > _FEW_SHARDS
+        rpc = self._prepare_rpc(query, shards, query.is_bulky or nbytes > _BULKY_BYTES)
         with self._open_round(query, round, is_large) as round_:
-            round_.run(shards, self._prepare_rpc(query, shards))
+            round_.run(shards, rpc, is_repeated=kind in self._busy_s)
             busy_s = self._update_speeds(round_)
+            self._busy_s.setdefault(kind, []).append(max(busy_s.values(), default=0.0))
             self._compare_blas(round_.records)
             seconds = watch.seconds
             faults = self._redistribute(seconds, kind, round_)
         if self.blocks.placed != placed:
             self._speeds.note_move()
         total = round_.total.value
-        self._result_nbytes[kind] = 0 if query.is_bulky else total.nbytes
+        self._result_nbytes[kind] = count_bytes(total)
         return RoundResult(
             query.finish(total),
             seconds,
@@ -321,9 +340,9 @@ class ClusterExecutor(Executor):
     def _is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
         placed = self.blocks.placed
-        holders = {block: (worker,) for block, worker in placed.items()}
-        is_uneven = self._speeds.is_uneven(self._available_threads(), placed)
-        return not is_uneven or self.choose_workers(holders) == placed
+        if not self._speeds.is_uneven(self._available_threads(), placed):
+            return True
+        return self.choose_workers({block: (at,) for block, at in placed.items()}) == placed
 
     def _cut_shards(self, max_per_thread: int) -> list[Shard]:
         """Divide each worker's blocks into shards, which are groups evaluated by one task each.
@@ -337,6 +356,8 @@ class ClusterExecutor(Executor):
         if self.parts is not None:
             max_shards = max(sum(self.source.row_chunks) // (_GRADIENT_ROWS * columns.edges[-1]), 1)
             counts = {worker: min(n_shards, max_shards) for worker, n_shards in counts.items()}
+        if (placed, counts) == self._cut_from:
+            return self._shards
         # Blocks of different parties never share a shard, even on the same worker. If that worker
         # died, there might be no other worker that is allowed to hold the data of both parties.
         groups = self._blocks_of.values() if self.parts is None else [range(len(self.block_nbytes))]
@@ -344,6 +365,7 @@ class ClusterExecutor(Executor):
         for blocks in groups:
             at = {block: placed[columns.in_block(block)[columns.target_part]] for block in blocks}
             shards += cut_shards(at, self.block_nbytes, counts, self.blocks.read_with_previous)
+        self._shards, self._cut_from = shards, (dict(placed), counts)
         return shards
 
     def _update_speeds(self, round_: ClusterRound[Any]) -> dict[str, float]:
@@ -353,7 +375,7 @@ class ClusterExecutor(Executor):
         for record in round_.records:
             worker = record.worker
             busy_s[worker] = busy_s.get(worker, 0.0) + record.busy_s
-            nbytes = sum(self._column_block_nbytes[block] for block in record.column_blocks)
+            nbytes = sum(map(self._column_block_nbytes.__getitem__, record.column_blocks))
             done[worker] = done.get(worker, 0.0) + nbytes
         threads = self.workers.threads
         # Speed is measured in bytes of features per second, so it cannot be measured for a worker
@@ -364,7 +386,7 @@ class ClusterExecutor(Executor):
         return thread_s
 
     def _prepare_rpc(
-        self, query: Query[Any], shards: Sequence[Shard]
+        self, query: Query[Any], shards: Sequence[Shard], is_bulky: bool
     ) -> Callable[[], RPCResult] | None:
         """Return a function that runs the round by calling the workers instead of using Dask tasks.
 
@@ -373,14 +395,18 @@ class ClusterExecutor(Executor):
         """
         times_s = self._rounds_s.get(query.label)
         is_whole = self.is_resident and self.parts is None
-        if not times_s or not is_whole or query.is_collective:
+        is_usable = self.link.is_near and not self.monitor.unavailable
+        if not (times_s and is_whole and is_usable) or query.is_collective:
             return None
-        usual_s, brief = statistics.median_low(times_s[-3:]), query.delta
-        if not self._rpc.is_suitable(brief.nbytes, self._result_nbytes[query.label], usual_s):
+        delta, busy_s = query.delta, statistics.median_low(self._busy_s[query.label][-3:])
+        if not self._rpc.is_suitable(delta.nbytes, busy_s):
             return None
-        limit_s = straggler_limit_s(usual_s, self.policy.speculation_factor)
-        is_direct = self.workers.are_on_this_machine
-        return partial(self._rpc.call, brief, limit_s, shards, self.blocks.keys(), is_direct)
+        # The rounds of one tree differ widely in size, so the limit follows the slowest recent one.
+        usual_s = (
+            max(times_s[-_RECENT_ROUNDS:]) if is_bulky else statistics.median_low(times_s[-3:])
+        )
+        limit_s = straggler_limit_s(min(usual_s, _MAX_USUAL_S), self.policy.speculation_factor)
+        return partial(self._rpc.call, delta, is_bulky, limit_s, shards, self.blocks.keys())
 
     def _compare_blas(self, records: Iterable[TaskRecord]) -> None:
         """Report once if workers use different BLAS libraries, which breaks determinism."""
@@ -469,3 +495,7 @@ class ClusterExecutor(Executor):
         action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
         action += f"; workers now: {len(self._available_threads())}"
         self.log.report_worker(kind, worker, evidence, action, len(lost))
+
+
+def _intersect(blocks: Iterable[int], others: Iterable[int]) -> tuple[int, ...]:
+    return tuple(sorted({*blocks} & {*others}))

@@ -76,6 +76,11 @@ class FetchedSource(WholeRows):
         return [partial(keep_value, block) for block in self.blocks]
 
 
+def read_small_bytes() -> int:
+    """Return the size up to which data is fitted in the driver's process, not on the cluster."""
+    return read_setting("dml.small-bytes", _SMALL_BYTES, parse_bytes)
+
+
 def load_into_this_process(source: Source) -> Source | None:
     """Load a small dataset into this process, so that the fit can skip the cluster.
 
@@ -86,7 +91,7 @@ def load_into_this_process(source: Source) -> Source | None:
     - `dask.annotate` restricts the fit or the data to certain workers;
     - fetching the data fails.
     """
-    limit_bytes = read_setting("dml.small-bytes", _SMALL_BYTES, parse_bytes)
+    limit_bytes = read_small_bytes()
     client = None if is_in_task() else current_client()
     if source.columns.n_parts > 1 or source.columns.is_owned:
         return None

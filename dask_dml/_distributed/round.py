@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from concurrent.futures import CancelledError, wait
 from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from distributed import Future, KilledWorker
 
-from dask_dml._compat.distributed import cancel_keys, in_loop, is_connected
+from dask_dml._compat.distributed import cancel_keys, gather_shielded, in_loop, is_connected
 from dask_dml._data.compute import Shortage
 from dask_dml._distributed.block_manager import TaskRecord
 from dask_dml._distributed.client import require_connection, wait_in_loop
@@ -31,17 +31,14 @@ from dask_dml._distributed.retries import (
     list_blocks,
 )
 from dask_dml._distributed.rpc import RPCResult
-from dask_dml._distributed.tasks import attempt_of, block_of, keep_value
-from dask_dml._engine.query import Query, ShardResult, Summable, TreeSum
+from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
+from dask_dml._engine.query import Query, ShardResult, Summable, TreeSum, count_bytes
 from dask_dml.errors import FitError
 
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor
 
 A = TypeVar("A", bound=Summable)
-
-# A worker and the blocks that it evaluates in one task.
-Shard = tuple[str, tuple[int, ...]]
 
 # A query larger than this is uploaded to one worker only, and the others fetch it from there.
 _INLINE_BYTES = 64 * 1024
@@ -94,16 +91,14 @@ class ClusterRound(Generic[A]):
         self.overtaken: list[tuple[str, float]] = []
         self._executor = executor
         self._query = query
+        # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._request: Any = query
+        self._request_nbytes = 0
         self._serial = serial
         self._number = number
         self._is_large = is_large
         # Common prefix of the task keys of all attempts.
         self._key = executor.tasks.key(query.label, serial)
-        bandwidth = executor.workers.bandwidth if executor.is_resident else math.inf
-        self._recovery = RoundRecovery(
-            executor.policy, executor.block_nbytes, bandwidth, is_collective=query.is_collective
-        )
         self._tasks: dict[AttemptKey, AttemptTasks] = {}
         # While an attempt's tasks are being submitted, this holds the futures created so far, so
         # that `close` can release them if the submission is interrupted.
@@ -112,30 +107,59 @@ class ClusterRound(Generic[A]):
         self._rpc_workers: dict[AttemptKey, str] = {}
         # Finished attempts whose large results remain on the workers, keyed by their blocks.
         self._stored: dict[tuple[int, ...], AttemptKey] = {}
+        # Every attempt that has been in `_stored`, including those that a later result replaced.
+        self._seen: set[AttemptKey] = set()
         self._threads = executor.workers.threads
         self._checked_s = time.monotonic()
         self._waiting_since_s: float | None = None
         self._cause: BaseException | None = None
 
-    def run(self, shards: Sequence[Shard], rpc: Callable[[], RPCResult] | None = None) -> None:
+    @cached_property
+    def _recovery(self) -> RoundRecovery:
+        """The record of attempts. A round that an RPC completes never needs one."""
+        executor = self._executor
+        bandwidth = executor.workers.bandwidth if executor.is_resident else math.inf
+        return RoundRecovery(
+            executor.policy, executor.block_nbytes, bandwidth, self._query.is_collective
+        )
+
+    def run(
+        self,
+        shards: Sequence[Shard],
+        rpc: Callable[[], RPCResult] | None = None,
+        is_repeated: bool = False,
+    ) -> None:
         """Evaluate every block once.
 
         If ``rpc`` is given, it is called first. It asks the workers to evaluate their shards by
         remote procedure call, which is faster than Dask tasks. Any shards that return no result
-        this way are then submitted as tasks.
+        this way are then submitted as tasks. ``is_repeated`` says that the blocks have seen this
+        kind of query before, so that its `Query.delta` should be enough.
 
         Raises `FitError` if a block keeps killing its workers or runs out of retries, or if the
         cluster has no workers for too long.
         """
-        executor = self._executor
+        executor, started_s = self._executor, time.monotonic()
         require_connection(executor.client)
-        attempts: Sequence[Attempt] = self._recovery.start(shards, time.monotonic())
+        done = set() if rpc is None else self._run_by_rpc(rpc, shards)
+        if len(done) == len(shards):
+            return
+        attempts = []
+        for attempt in self._recovery.start(shards, started_s):
+            if attempt.shard in done:
+                self._recovery.record_result(attempt.key, time.monotonic())
+            else:
+                attempts.append(attempt)
         if rpc is not None:
-            attempts = self._run_by_rpc(rpc, attempts)
+            self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
         is_whole = not executor.blocks.has_column_parts
-        if attempts and is_whole and self._query.nbytes > _INLINE_BYTES:
-            key, worker = executor.tasks.key("request", self._serial), shards[0][0]
-            self._request = executor.tasks.submit(keep_value, self._query, key=key, worker=worker)
+        # If the RPC missed a shard, the delta may have been the reason.
+        if is_repeated and is_whole and rpc is None:
+            self._request = self._query.delta
+        self._request_nbytes = self._request.nbytes
+        if is_whole and self._request_nbytes > _INLINE_BYTES:
+            key, worker = executor.tasks.key("request", self._serial), attempts[0].worker
+            self._request = executor.tasks.submit(keep_value, self._request, key=key, worker=worker)
         self._execute(attempts)
         while not self._recovery.is_complete:
             require_connection(executor.client)
@@ -150,6 +174,8 @@ class ClusterRound(Generic[A]):
 
     def close(self) -> None:
         """Cancel tasks that are still running, for example after Ctrl-C, to free the cluster."""
+        if "_recovery" not in vars(self):
+            return
         client, live = self._executor.client, self._recovery.live
         self._release([*self._tasks])
         for future in chain.from_iterable(self._submitting.values()):
@@ -167,28 +193,19 @@ class ClusterRound(Generic[A]):
 
     # -- results ----------------------------------------------------------------------------
 
-    def _run_by_rpc(
-        self, rpc: Callable[[], RPCResult], attempts: Sequence[Attempt]
-    ) -> list[Attempt]:
-        """Call the workers directly, and return the unfinished attempts, which need Dask tasks."""
-        self._rpc_workers = {attempt.key: attempt.worker for attempt in attempts}
+    def _run_by_rpc(self, rpc: Callable[[], RPCResult], shards: Sequence[Shard]) -> set[int]:
+        """Call the workers directly, and return the numbers of the shards that they evaluated."""
         result = rpc()
-        now_s = time.monotonic()
-        workers = set()
-        for worker, shard, busy_s, blas in result.done:
-            self._recovery.record_result((shard, 0), now_s)
-            del self._rpc_workers[shard, 0]
-            blocks = self._recovery.attempts[shard, 0].blocks
-            self.records.append(TaskRecord(worker, blocks, busy_s, blas))
-            workers.add(worker)
-        nodes = result.nodes
-        self.total.update(nodes)
-        # The traffic is estimated: each worker received the query and sent at least one sum.
-        self.nbytes += len(workers) * self._query.nbytes
-        self.nbytes += max(len(workers), len(nodes)) * max(
-            (value.nbytes for _, value in nodes), default=0
-        )
-        return [attempt for attempt in attempts if attempt.key in self._rpc_workers]
+        self.records += [
+            TaskRecord(worker, shards[number][1], busy_s, blas)
+            for worker, number, busy_s, blas in result.done
+        ]
+        self.total.update(result.nodes)
+        # The traffic is estimated: each worker received the query and sent one sum.
+        sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
+        n_workers = len({record.worker for record in self.records})
+        self.nbytes += n_workers * (self._query.delta.nbytes + sum_nbytes)
+        return {number for _, number, _, _ in result.done}
 
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
@@ -198,9 +215,8 @@ class ClusterRound(Generic[A]):
         If ``keep_remote`` is true, the results stay on the workers. The background job then only
         waits for the tasks to finish, and returns their futures.
         """
-        client, workers = self._executor.client, self._executor.workers
-        # Large results bypass the scheduler if this process can reach the workers directly.
-        is_direct = (self._query.is_bulky and workers.are_on_this_machine) or None
+        # Results bypass the scheduler if the workers are near this process.
+        client, is_direct = self._executor.client, self._executor.link.is_near or None
 
         async def fetch() -> list[Any]:
             # We wait first because `gather` leaks asyncio tasks if it is cancelled while waiting.
@@ -208,14 +224,13 @@ class ClusterRound(Generic[A]):
                 await wait_in_loop(client, futures)
             if keep_remote or any(future.status != "finished" for future in futures):
                 return [*futures]
-            return list(await client.gather(futures, direct=is_direct, asynchronous=True))
+            return await gather_shielded(client, futures, is_direct)
 
         return AttemptTasks(tuple(futures), in_loop(client, fetch()))
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
-        stored = set(self._stored.values())
-        pending = {tasks.fetch: key for key, tasks in self._tasks.items() if key not in stored}
+        pending = {tasks.fetch: key for key, tasks in self._tasks.items() if key not in self._seen}
         if not pending:
             time.sleep(_TASKS_S)  # nothing is running, since all shards are waiting for workers
         for fetch in wait(pending, _TASKS_S, "FIRST_COMPLETED").done:
@@ -228,7 +243,7 @@ class ClusterRound(Generic[A]):
                 continue
             results = fetch.result()
             if key == _SUM:
-                for stored_key, result in zip(self._stored.values(), results[0], strict=True):
+                for stored_key, result in zip(self._stop_adding(), results[0], strict=True):
                     self._record_result(stored_key, [result])
             elif self._is_large:
                 self._add_on_workers(key)
@@ -240,6 +255,11 @@ class ClusterRound(Generic[A]):
 
         The result is discarded if another attempt at these blocks has already finished.
         """
+        if results[0] is None:  # The blocks could not use the query's delta.
+            self._release([key])
+            if key in self._recovery.live:
+                self._submit(self._recovery.attempts[key], is_second_try=True)
+            return
         now_s = time.monotonic()
         is_first, redundant = self._recovery.record_result(key, now_s)
         if is_first and self._query.is_kept_on_worker:
@@ -265,21 +285,44 @@ class ClusterRound(Generic[A]):
         # of two attempts never overlap partially.
         attempts = self._recovery.attempts
         self._stored[attempts[key].blocks] = key
+        self._seen.add(key)
         if sum(map(len, self._stored)) < len(self._recovery.missing):
             return
-        self._stored = dict(sorted(self._stored.items()))
-        add = partial(add_shards, len(self._executor.block_nbytes))
+        # The driver's own worker, if any, is the root of the tree, since it needs the total.
+        by_worker: dict[str, list[AttemptKey]] = {self._executor.host: []}
+        for _, stored in sorted(self._stored.items()):
+            by_worker.setdefault(attempts[stored].worker, []).append(stored)
+        self._stored = {attempts[one].blocks: one for keys in by_worker.values() for one in keys}
         results = [
-            (self._tasks[one].futures[0], attempts[one].worker) for one in self._stored.values()
+            (worker, [self._tasks[one].futures[0] for one in keys])
+            for worker, keys in by_worker.items()
+            if keys
         ]
+        add = partial(add_shards, len(self._executor.block_nbytes))
+        self._release([_SUM])
         self._tasks[_SUM] = self._start_fetch([self._executor.tasks.add_up(add, results)])
+
+    def _stop_adding(self) -> list[AttemptKey]:
+        """Fetch all further results one by one, and return the attempts that were being summed."""
+        stored, self._stored, self._is_large = [*self._stored.values()], {}, False
+        self._seen.clear()
+        self._release([_SUM])
+        for key, tasks in self._tasks.items():
+            if key not in stored:
+                tasks.fetch.cancel()
+                self._tasks[key] = self._start_fetch(tasks.futures)
+        return stored
 
     def _handle_failure(self, key: AttemptKey) -> None:
         """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise."""
         failed = next(future for future in self._tasks[key].futures if future.status == "error")
         error: BaseException = failed.exception()
-        if key == _SUM or not isinstance(error, KilledWorker | MemoryError):
+        if not isinstance(error, KilledWorker | MemoryError):
             raise error
+        if key == _SUM:
+            for stored in self._stop_adding():
+                self._tasks[stored] = self._start_fetch(self._tasks[stored].futures)
+            return
         self._release([key])
         self._cause = error
         reason = "its worker ran out of memory"
@@ -357,11 +400,12 @@ class ClusterRound(Generic[A]):
             self._executor.log.report(action.kind, worker, str(error), "the fit was stopped")
             raise error from self._cause
 
-    def _submit(self, attempt: Attempt) -> None:
+    def _submit(self, attempt: Attempt, is_second_try: bool = False) -> None:
         """Submit the tasks of an attempt, or withdraw the attempt if they could not start yet.
 
         Tasks cannot start while a party has no worker. A speculative copy cannot start either if
-        only unavailable workers can provide its blocks.
+        only unavailable workers can provide its blocks. A second try sends the full query to blocks
+        that could not use its delta.
         """
         executor, blocks = self._executor, self._executor.blocks
         if executor.workers.absent_parties:
@@ -376,12 +420,14 @@ class ClusterRound(Generic[A]):
             executor.log.report(
                 attempt.kind, attempt.worker, attempt.reason, action, len(recomputed or ())
             )
-        if not blocks.has_column_parts:
-            self.nbytes += self._query.nbytes
         # A retry carries its own copy of the query, because the worker that holds the shared copy
         # may be the unresponsive one.
-        payload = self._query if attempt.kind else self._request
-        submit_task = partial(self._submit_task, attempt)
+        is_full = bool(attempt.kind) or is_second_try
+        payload = self._query if is_full else self._request
+        if not blocks.has_column_parts:
+            self.nbytes += self._query.nbytes if is_full else self._request_nbytes
+        # A second try needs a task key of its own.
+        submit_task = partial(self._submit_task, attempt, name=(1,) if is_second_try else ())
         futures = blocks.submit(attempt.blocks, self._query, payload, submit_task)
         keep_remote = self._is_large or self._query.is_kept_on_worker
         self._tasks[attempt.key] = self._start_fetch(futures, keep_remote)
@@ -488,16 +534,17 @@ class ClusterRound(Generic[A]):
 
 
 def add_shards(
-    n_blocks: int, shards: Sequence[ShardResult[A] | list[ShardResult[A]]]
-) -> list[ShardResult[A]]:
-    """Sum the results of adjacent shards (groups of blocks).
+    n_blocks: int, shards: Sequence[ShardResult[A] | list[ShardResult[A] | None] | None]
+) -> list[ShardResult[A] | None]:
+    """Sum the results of shards (groups of blocks), and of lists that this function has returned.
 
     Returns one `ShardResult` per shard, so that each shard's timing is preserved. The first of them
-    holds the whole sum in ``nodes``, and the others have empty ``nodes``.
+    holds the whole sum in ``nodes``, and the others have empty ``nodes``. None stands for a shard
+    that has no result, and is kept in its place.
     """
     flat = list(chain.from_iterable(s if isinstance(s, list) else [s] for s in shards))
     total: TreeSum[A] = TreeSum(n_blocks)
-    for result in flat:
+    for result in filter(None, flat):
         total.update(result.nodes)
-    first, *others = flat
-    return [replace(first, nodes=total.nodes), *(replace(other, nodes=[]) for other in others)]
+    sums = iter([total.nodes])
+    return [result and replace(result, nodes=next(sums, [])) for result in flat]

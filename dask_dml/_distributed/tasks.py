@@ -11,6 +11,7 @@ which are distinguished by two more numbers.
 from __future__ import annotations
 
 import itertools
+import math
 import uuid
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
@@ -26,12 +27,16 @@ from dask_dml._distributed.faults.policy import Restriction
 T = TypeVar("T")
 
 Key = tuple[str | int, ...]
+# A worker and the blocks that it evaluates in one task.
+Shard = tuple[str, tuple[int, ...]]
 
 _PREFIX = "dml-"
 # Kinds of tasks that load, upload or move a single block.
 _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
-# When large results are summed on the workers, one task adds up at most this many of them.
-_SUMMANDS = 8
+# Results are summed along a tree of workers, in which each worker receives from this many others.
+# With 8, four hops reach 1,000 workers. Large results use a narrower tree, so that no worker has to
+# receive many of them.
+FAN_OUT, FAN_OUT_BULKY = 8, 2
 
 
 def new_run_id() -> str:
@@ -68,6 +73,12 @@ def keep_value(value: T) -> T:
     return value
 
 
+def split_branches(items: Sequence[T], fan_out: int) -> list[Sequence[T]]:
+    """Split a sequence into at most ``fan_out`` consecutive parts of similar length."""
+    length = max(math.ceil(len(items) / fan_out), 1)
+    return [items[first : first + length] for first in range(0, len(items), length)]
+
+
 class TaskSubmitter:
     """Submits the tasks of one run."""
 
@@ -102,18 +113,17 @@ class TaskSubmitter:
         return future
 
     def add_up(
-        self, add: Callable[[Sequence[Any]], Any], results: Sequence[tuple[Future[Any], str]]
+        self, add: Callable[[Sequence[Any]], Any], results: Sequence[tuple[str, list[Future[Any]]]]
     ) -> Future[Any]:
-        """Sum ``results``, which are (future, worker) pairs, by a tree reduction on workers."""
-        while True:
-            sums = []
-            for start in range(0, len(results), _SUMMANDS):
-                futures, workers = zip(*results[start : start + _SUMMANDS], strict=True)
-                key = self.key("sum", next(self._n_sums))
-                sums.append((self.submit(add, futures, key=key, worker=workers[0]), workers[0]))
-            if len(sums) == 1:
-                return sums[0][0]
-            results = sums
+        """Sum large results along a tree of workers, whose root is the first worker.
+
+        ``results`` lists each worker with its futures. Every worker runs one task, which adds its
+        own results and then the sums of the workers below it, so the order of the list is kept.
+        """
+        (worker, own), *others = results
+        below = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
+        key = self.key("sum", next(self._n_sums))
+        return self.submit(add, [*own, *below], key=key, worker=worker)
 
     def persist(
         self, parts: Sequence[Delayed], worker: str, is_owned: bool = False

@@ -14,8 +14,7 @@ from typing import Any
 
 import dask
 from dask.utils import parse_bytes
-from distributed import Client, SchedulerPlugin
-from distributed.comm import get_address_host
+from distributed import Client, Future, SchedulerPlugin
 
 from dask_dml._compat.distributed import (
     address_of,
@@ -43,7 +42,6 @@ logger = logging.getLogger(__name__)
 
 # Statuses of workers that may be given work. A worker paused for memory is expected to resume.
 _USABLE_STATUSES = ("init", "running", "paused")
-_LOOPBACK = ("127.0.0.1", "::1")
 # Seconds to wait for new workers to report their version of this package. Workers that take longer
 # join the job later, once they have replied.
 _ANSWER_S = 3.0
@@ -57,6 +55,7 @@ class WorkerRegistry:
       has no workers yet, the constructor waits until every party has one.
     - ``data_bytes``: the size of the data. It is only used to suggest a worker memory size in
       messages.
+    - ``run_id``: the run whose RPCs the workers should answer, if any.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
     this version of the package. Raises `NoWorkersError` if no worker starts in time, if the
@@ -69,10 +68,11 @@ class WorkerRegistry:
         patience_s: float = WORKER_WAIT_S,
         parties: Sequence[str] = (),
         data_bytes: float = 0.0,
+        run_id: str = "",
     ) -> None:
         require_synchronous(client)
         self._client = client
-        self._data_bytes = data_bytes
+        self._data_bytes, self._run_id = data_bytes, run_id
         self.restriction = Restriction.current()  # from the caller's `dask.annotate`
         # The scheduler's information on all workers, and on the subset that may be given work.
         self._workers: dict[str, dict[str, Any]] = {}
@@ -163,11 +163,6 @@ class WorkerRegistry:
         measured = [worker.get("metrics", {}).get("bandwidth", usual) for worker in workers]
         return statistics.median(float(each["total"]) for each in measured or [usual])
 
-    @property
-    def are_on_this_machine(self) -> bool:
-        """Whether all workers run on this machine."""
-        return all(get_address_host(worker) in _LOOPBACK for worker in self._usable)
-
     def admit(self, current: Mapping[str, int]) -> dict[str, str]:
         """Let the job use the ``current`` workers, except those with another package version.
 
@@ -248,7 +243,9 @@ class WorkerRegistry:
 
     async def _fetch_version(self, worker: str) -> str:
         """Return a worker's package version, or "" if the worker is starting or leaving."""
-        replies = await self._client.run(importer(), workers=[worker], on_error="return")
+        replies = await self._client.run(
+            importer(self._run_id), workers=[worker], on_error="return"
+        )
         reply = replies.get(worker)
         if isinstance(reply, ImportError):
             return f"missing ({reply})"
@@ -261,11 +258,11 @@ def _reported_version(check: futures.Future[str]) -> str:
 
 
 @contextmanager
-def claim_cluster(client: Client) -> Iterator[None]:
+def claim_cluster(client: Client) -> Iterator[Future[Any]]:
     """Keep a cluster from scaling down until the job ends or its client disconnects.
 
-    This submits a keepalive task that no worker can run. The task makes the cluster look busy, so
-    an adaptive cluster requests at least one worker. While the task is pending, a scheduler plugin
+    This submits and yields a keepalive task that no worker can run. The task makes the cluster look
+    busy, so an adaptive cluster requests a worker. While the task is pending, a scheduler plugin
     stops adaptive clusters from closing workers. If the client owns the cluster, workers that were
     closed anyway are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
 
@@ -278,7 +275,7 @@ def claim_cluster(client: Client) -> Iterator[None]:
         logger.info("an adaptive cluster may close workers during the fit: %r", error)
     try:
         with keep_planned_workers(client):
-            yield
+            yield task
     finally:
         task.release()
 

@@ -9,6 +9,9 @@ A resumed fit recomputes the data summary and compares its own description with 
 then reruns a query whose result is recorded in the solver state, and continues only if the result
 is bit-for-bit identical. The rerun catches reordered rows, and a different target that happens to
 have the same sums.
+
+A *replica* is the same record, kept in the memory of a second worker rather than in a store. It
+lets a fit survive the loss of the worker that hosts its driver.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,6 +37,8 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import Solver
+from dask_dml._utils.config import resolve_path
+from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
 from dask_dml._utils.version import __version__
@@ -56,6 +61,8 @@ logger = logging.getLogger(__name__)
 _N_KEPT = 2
 # If the user sets no interval, writing checkpoints takes at most this fraction of the fit's time.
 _MAX_COST_FRACTION = 0.05
+# A replica is updated at most this often, in seconds. Shorter fits are simply repeated.
+_REPLICA_S = 3.0
 _NAME = re.compile(r"round-(\d{6,})")
 
 
@@ -142,15 +149,179 @@ class Progress(NamedTuple):
     passes: float  # passes over the full data so far
 
 
-class CheckpointManager:
+class StateKeeper:
+    """Base class for the two ways to keep a fit's state between rounds: checkpoints and replicas.
+
+    The training loop updates ``progress`` after each completed round.
+
+    - ``identity``: the description of the fit, from `describe_fit`.
+    - ``log``: the fit's `History`, whose rows are saved with the state and restored on resume.
+    """
+
+    def __init__(self, identity: dict[str, Any], run_id: str, log: Any) -> None:
+        self.progress: Progress | None = None
+        self._identity, self._run_id, self._log = identity, run_id, log
+        # The saved state to resume from, if any. It is released once the fit has resumed.
+        self._loaded: dict[str, Any] | None = None
+
+    def check_data(self, summary: DataSummary) -> None:
+        """Add the data summary to the fit's description, which a saved state has to match."""
+        self._identity = self._identity | {
+            "rows": summary.n_rows,
+            "sum of the weights": summary.weight,
+            "sums of the columns": _digest(summary.weight * summary.mean),
+            "sums of squares of the columns": _digest(summary.feature_moments.scatter),
+            "bounds of the columns": _digest(summary.lower, summary.upper),
+            "classes": f"{len(summary.classes)}, {_digest(summary.classes.tolist())}",
+            "rows and weights of the classes": _digest(summary.class_rows, summary.class_weight),
+            "sum of the target": float(summary.weight * summary.target_moments.mean),
+            "sum of squares of the target": float(summary.target_moments.scatter),
+        }
+
+    def restore(self, solver: Solver[Any]) -> Progress | None:
+        """Restore the solver state and the history, or return None if no state was saved."""
+        if (record := self._loaded) is None:
+            return None
+        # Imported lazily: every worker imports this module, and pandas would add 65 MB to each.
+        import pandas as pd
+
+        self._log.rows[:] = record["history"]
+        self._log.faults[:] = [
+            {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
+        ]
+        try:
+            state = solver.restore(Encoded(*record["state"]))
+        except MALFORMED_CONTENT_ERRORS as error:
+            raise self._mismatch_error(
+                f"its state does not have the fields and types of the solver's first ({error!r})"
+            ) from error
+        return Progress(state, record["n_rounds"], record["passes"])
+
+    def verify_row_order(
+        self,
+        solver: Solver[Any],
+        executor: Executor,
+        summary: RoundResult[DataSummary],
+        progress: Progress,
+    ) -> tuple[RoundResult[DataSummary], float]:
+        """Verify that the rows are in the same order as when the checkpoint was written.
+
+        Returns two values: a copy of ``summary`` with an event about the resumption added to its
+        faults, and the number of passes over the data that the check took.
+        """
+        state, last_round = progress.state, progress.n_rounds - 1
+        passes, cost_s, faults = 0.0, summary.seconds, summary.faults
+        if (query := solver.recall(state)) is not None:
+            result = executor.ask(query, last_round)
+            with single_threaded_blas():
+                difference = solver.describe_difference(state, result.total)
+            if difference:
+                raise self._mismatch_error(
+                    f"{difference}. The sums of the columns agree, so rows, targets or weights are "
+                    "in another order"
+                )
+            passes, cost_s, faults = result.passes, cost_s + result.seconds, faults + result.faults
+        action = f"resumed after round {last_round}"
+        if state.reason:
+            action = f"nothing left to do: {state.reason} in round {last_round}"
+        event = replace(self._describe_resumption(action, cost_s), run=self._run_id)
+        self._loaded = None  # release the arrays of the saved state
+        executor.publish(event)
+        return replace(summary, faults=(*faults, event)), passes
+
+    def write_if_due(self) -> None:
+        """Save the state after the last completed round, if it is time to do so."""
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        pass
+
+    def _encode(self, progress: Progress) -> bytes:
+        record = {
+            # The state is encoded separately, because only the solver can decode it.
+            "state": [*encode(progress.state)],
+            "n_rounds": progress.n_rounds,
+            "passes": progress.passes,
+            "run": self._run_id,
+            "identity": self._identity,
+            "history": self._log.rows,
+            "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
+        }
+        return to_bytes(record)
+
+    def _mismatch_error(self, difference: str) -> BaseException:
+        raise NotImplementedError
+
+    def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
+        raise NotImplementedError
+
+
+class StaleReplica(BaseException):
+    """A replica turned out to belong to other data, so the whole job has to start afresh.
+
+    This is not an `Exception`, because a search would take that for the failure of one candidate.
+    """
+
+
+class ReplicaStore(Protocol):
+    """Keeps states for the successor of a driver; see `dask_dml._distributed.driver.Replicas`."""
+
+    def make_key(self, token: str) -> str: ...
+    def get(self, key: str) -> bytes | None: ...
+    def put_state(self, key: str, state: bytes) -> None: ...
+    def describe_restart(self, action: str, cost_s: float) -> FaultEvent: ...
+
+
+class Replicator(StateKeeper):
+    """Keeps the state of a fit whose driver is on a worker, in case that worker is lost."""
+
+    def __init__(
+        self,
+        store: ReplicaStore,
+        identity: dict[str, Any],
+        run_id: str,
+        log: Any,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        super().__init__(identity, run_id, log)
+        self._store, self._clock, self._key = store, clock, ""
+        self._due_s = clock() + _REPLICA_S
+
+    def check_data(self, summary: DataSummary) -> None:
+        """Look for the state that an earlier driver kept for this fit and this data."""
+        super().check_data(summary)
+        self._key = self._store.make_key(_digest([*self._identity.items()]))
+        if (record := self._store.get(self._key)) is not None:
+            self._loaded = from_bytes(record)
+
+    def write_if_due(self) -> None:
+        begun_s = self._clock()
+        if self.progress is None or begun_s < self._due_s:
+            return
+        try:
+            self._store.put_state(self._key, self._encode(self.progress))
+        except (TypeError, DaskDMLError) as error:
+            logger.warning("if its driver is lost, this fit will start afresh: %s", error)
+            self._due_s = math.inf
+            return
+        cost_s = self._clock() - begun_s
+        self._due_s = self._clock() + max(_REPLICA_S, cost_s / _MAX_COST_FRACTION)
+
+    def _mismatch_error(self, difference: str) -> BaseException:
+        return StaleReplica(f"the state of the lost driver does not match the data: {difference}")
+
+    def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
+        return self._store.describe_restart(action, cost_s)
+
+
+class CheckpointManager(StateKeeper):
     """Writes the checkpoints of a fit, and loads the newest one when an interrupted fit resumes.
 
     Used as a context manager, it writes a final checkpoint if the fit fails, and adds the
-    checkpoint's location to the error message. The training loop updates ``progress`` after each
-    completed round.
-
-    - ``identity``: the description of the fit, from `describe_fit`.
-    - ``log``: the fit's `History`, whose rows are saved in each checkpoint and restored on resume.
+    checkpoint's location to the error message.
 
     Raises `IncompatibleError` if the checkpoint was written for a different estimator, parameters,
     blocks or features, `StoreVersionError` if another version of the package wrote it, and
@@ -167,11 +338,10 @@ class CheckpointManager:
     ) -> None:
         from dask_dml._data.zarr.locations import resolve_location
 
-        self.progress: Progress | None = None
+        super().__init__(identity, run_id, log)
         self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
-        self._identity, self._run_id, self._log, self._clock = identity, run_id, log, clock
-        self._place = resolve_location(checkpoint.store, checkpoint.storage_options)
-        # The contents of the checkpoint to resume from. They are released once the fit has resumed.
+        self._clock = clock
+        self._place = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
         self._loaded = self._read_newest()
         # `_complete` has the names of the latest checkpoints that were written successfully.
         # `_written` is the number of rounds that the newest of them covers.
@@ -238,19 +408,12 @@ class CheckpointManager:
 
     def check_data(self, summary: DataSummary) -> None:
         """Raise an `IncompatibleError` if the data summary does not match the checkpoint."""
-        data = {
-            "rows": summary.n_rows,
-            "sum of the weights": summary.weight,
-            "sums of the columns": _digest(summary.weight * summary.mean),
-            "sums of squares of the columns": _digest(summary.feature_moments.scatter),
-            "bounds of the columns": _digest(summary.lower, summary.upper),
-            "classes": f"{len(summary.classes)}, {_digest(summary.classes.tolist())}",
-            "rows and weights of the classes": _digest(summary.class_rows, summary.class_weight),
-            "sum of the target": float(summary.weight * summary.target_moments.mean),
-            "sum of squares of the target": float(summary.target_moments.scatter),
-        }
-        self._compare(data)
-        self._identity = {**self._identity, **data}
+        super().check_data(summary)
+        self._compare(self._identity)
+
+    def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
+        evidence = "" if self._loaded is None else self._loaded["evidence"]
+        return FaultEvent(time.time(), "checkpoint-resumed", "", evidence, action, cost_s)
 
     def _compare(self, here: Mapping[str, Any]) -> None:
         there = here if self._loaded is None else self._loaded["identity"]
@@ -273,60 +436,6 @@ class CheckpointManager:
             "checkpoint= another location, or remove this checkpoint if it is no longer needed"
         )
 
-    def restore(self, solver: Solver[Any]) -> Progress | None:
-        """Restore the solver state and the history, or return None if there is no checkpoint."""
-        if (record := self._loaded) is None:
-            return None
-        # Imported lazily: every worker imports this module, and pandas would add 65 MB to each.
-        import pandas as pd
-
-        self._log.rows[:] = record["history"]
-        self._log.faults[:] = [
-            {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
-        ]
-        try:
-            state = solver.restore(Encoded(*record["state"]))
-        except MALFORMED_CONTENT_ERRORS as error:
-            raise self._mismatch_error(
-                f"its state does not have the fields and types of the solver's first ({error!r})"
-            ) from error
-        return Progress(state, record["n_rounds"], record["passes"])
-
-    def verify_row_order(
-        self,
-        solver: Solver[Any],
-        executor: Executor,
-        summary: RoundResult[DataSummary],
-        progress: Progress,
-    ) -> tuple[RoundResult[DataSummary], float]:
-        """Verify that the rows are in the same order as when the checkpoint was written.
-
-        Returns two values: a copy of ``summary`` with a "checkpoint-resumed" event added to its
-        faults, and the number of passes over the data that the check took.
-        """
-        state, last_round = progress.state, progress.n_rounds - 1
-        passes, cost_s, faults = 0.0, summary.seconds, summary.faults
-        if (query := solver.recall(state)) is not None:
-            result = executor.ask(query, last_round)
-            with single_threaded_blas():
-                difference = solver.describe_difference(state, result.total)
-            if difference:
-                raise self._mismatch_error(
-                    f"{difference}. The sums of the columns agree, so rows, targets or weights are "
-                    "in another order"
-                )
-            passes, cost_s, faults = result.passes, cost_s + result.seconds, faults + result.faults
-        evidence = "" if self._loaded is None else self._loaded["evidence"]
-        self._loaded = None  # release the checkpoint's arrays
-        action = f"resumed after round {last_round}"
-        if state.reason:
-            action = f"nothing left to do: {state.reason} in round {last_round}"
-        event = FaultEvent(
-            time.time(), "checkpoint-resumed", "", evidence, action, cost_s, run=self._run_id
-        )
-        executor.publish(event)
-        return replace(summary, faults=(*faults, event)), passes
-
     # -- writing ----------------------------------------------------------------------------
 
     def write_if_due(self) -> None:
@@ -344,9 +453,6 @@ class CheckpointManager:
             return self._cost_s <= _MAX_COST_FRACTION * since_s
         by_rounds = self._every_rounds is not None and n_rounds - self._tried >= self._every_rounds
         return by_rounds or (self._every_s is not None and since_s >= self._every_s)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None:
@@ -397,18 +503,8 @@ class CheckpointManager:
         from dask_dml._data.zarr.atomic_write import remove_abandoned, save_arrays
         from dask_dml._data.zarr.locations import remove
 
-        record = {
-            # The state is encoded separately, because only the solver can decode it.
-            "state": [*encode(progress.state)],
-            "n_rounds": progress.n_rounds,
-            "passes": progress.passes,
-            "run": self._run_id,
-            "identity": self._identity,
-            "history": self._log.rows,
-            "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
-        }
         # In object storage, every array costs a request, so we pack everything into a single one.
-        content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
+        content = {"record": np.frombuffer(self._encode(progress), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
         if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
@@ -437,6 +533,7 @@ def describe_fit(
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
+    arguments = {k: str(v) if isinstance(v, SavedFunction) else v for k, v in arguments.items()}
     # Encoding turns NaN and arrays into plain values that can be compared with ``==``.
     arguments = encode(arguments, get_state, inline_below=math.inf).data
     return {

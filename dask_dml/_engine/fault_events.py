@@ -44,6 +44,7 @@ KINDS = {
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
     "blas-differs": "workers have different BLAS kernels: the last digits may vary between fits",
+    "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",
 }
 
@@ -54,6 +55,7 @@ WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
         "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed", DISAGREE,
+        "driver-lost",
     }
 )  # fmt: skip
 

@@ -7,7 +7,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
+from functools import partial
 from itertools import chain
+from operator import call
 from typing import TypeVar
 
 from dask_dml._data.block_source import Source, list_continuations, read_ahead
@@ -24,6 +26,7 @@ from dask_dml._engine.query import (
     Summable,
     TreeSum,
     check_aggregate,
+    list_needed_blocks,
     open_block,
 )
 from dask_dml._engine.residency import choose_resident, group_reads
@@ -65,6 +68,11 @@ class LocalExecutor(Executor):
             choose_resident(source.block_nbytes, placed, memory, self._read_with_previous)
         )
         self.is_resident = len(self._resident) == self._n_blocks
+        # Blocks that are loaded by a single read must go to the same thread. Blocks that are
+        # already in memory can be spread freely.
+        self._read_groups = group_reads(
+            range(self._n_blocks), self._read_with_previous - set(self._resident)
+        )
         self._blocks: dict[int, Block] = {}  # the blocks that are in memory, by index
         self._steps: list[Step] = []
 
@@ -72,11 +80,9 @@ class LocalExecutor(Executor):
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
-        # Blocks that are loaded by a single read must go to the same thread. Blocks that are
-        # already in memory can be spread freely.
-        read_groups = group_reads(
-            range(self._n_blocks), self._read_with_previous - set(self._resident)
-        )
+        read_groups = self._read_groups
+        if (needed := list_needed_blocks(query, self._n_blocks)) is not None:
+            read_groups = [own for group in read_groups if (own := sorted({*group} & {*needed}))]
         shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
         n_shards = min(len(read_groups), shards_per_thread * self._n_threads)
         edges = [shard * len(read_groups) // n_shards for shard in range(n_shards + 1)]
@@ -125,10 +131,18 @@ class LocalExecutor(Executor):
 
     def _map(self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
         # Run in a copy of the caller's context, so that user code can find its client or worker.
-        calls = [(copy_context(), item) for item in items]
-        return self._pool.map(lambda call: call[0].run(function, call[1]), calls)
+        calls: list[Callable[[], R]] = [
+            partial(copy_context().run, partial(function, item)) for item in items
+        ]
+        if not 0 < len(calls) <= self._n_threads:
+            return self._pool.map(call, calls)
+        # This thread takes one of the calls, since waking another can take as long as a short call.
+        others = self._pool.map(call, calls[1:]) if len(calls) > 1 else ()
+        return chain([calls[0]()], others)
 
     def _open(self, numbers: Sequence[int]) -> Iterator[Block]:
+        if len(self._blocks) == self._n_blocks:
+            return map(self._blocks.__getitem__, numbers)
         read = read_ahead(self._blocks.get(number, self._loaders[number]) for number in numbers)
         steps = ([step.for_block(number) for step in self._steps] for number in numbers)
         return map(open_block, numbers, read, steps)

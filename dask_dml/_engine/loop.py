@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.checkpoint import CheckpointManager, Progress
+from dask_dml._engine.checkpoint import Progress, StateKeeper
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
@@ -160,7 +161,7 @@ def run(
     summary: RoundResult[DataSummary],
     callbacks: Sequence[Callback],
     passes: float = 1.0,
-    checkpoints: CheckpointManager | None = None,
+    checkpoints: StateKeeper | None = None,
 ) -> tuple[S, float]:
     """Run rounds until the solver stops, and return its final state and the number of data passes.
 
@@ -186,14 +187,15 @@ def run(
         passes += passes_before + spent
     emit(FitStarted(spec, summary, n_rounds))
     results: list[RoundResult[Any]] = []
+    # Limit BLAS to one thread, so that the solver rounds the same way on any number of cores.
+    limit_blas = single_threaded_blas if solver.uses_blas else nullcontext
     while not state.reason:
         n_steps = _do_steps(solver, executor, state, n_steps)
-        # Limit BLAS to one thread, so that the solver rounds the same way on any number of cores.
-        with single_threaded_blas():
+        with limit_blas():
             query = solver.ask(state)
         results.append(executor.ask(query, n_rounds))
         try:
-            with single_threaded_blas():
+            with limit_blas():
                 state = solver.tell(state, query, results[-1].total)
         except FitError as error:
             raise FitError(str(error), spec.run_id, n_rounds) from None

@@ -11,11 +11,12 @@ Dask cluster.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import deepcopy
 from dataclasses import dataclass, fields, is_dataclass
-from functools import cache
+from functools import cache, reduce
+from itertools import pairwise
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from dask_dml._data.block_source import RawBlock, RowRange, Source, slice_block
@@ -29,11 +30,9 @@ Node = tuple[int, int]
 
 
 class Summable(Protocol):
-    """Protocol for query results, which support ``+`` and report their size in bytes."""
+    """Protocol for query results, which support ``+``. Large ones also have ``nbytes``."""
 
     def __add__(self, other: Any, /) -> Any: ...
-    @property
-    def nbytes(self) -> int: ...
 
 
 A = TypeVar("A", bound=Summable)
@@ -47,6 +46,13 @@ EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
 # Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
 # least this many rows. Sums over one or two rows would reveal the individual values.
 MIN_GROUP_ROWS = 3
+
+
+class StaleBlockError(RuntimeError):
+    """Raised when a block gets an incremental update (`Query.delta`) but missed an earlier one.
+
+    The executor then sends that block the full query.
+    """
 
 
 class Block(NamedTuple):
@@ -142,16 +148,20 @@ class ShardResult(Payload, Generic[A]):
 class Query(Payload, Generic[A]):
     """A function of a block whose results are summed over all blocks.
 
-    The result must support ``+``, as a `SumRecord` does. Subclasses are dataclasses, and their
+    The result is a number, an array, a `SumRecord`, another object that supports ``+``, or a list,
+    tuple or dict of these, which is added item by item. Subclasses are dataclasses, and their
     fields are sent to the workers. They can override these class attributes:
 
     - ``reads``: the fields of the block that the query needs. The other fields may be missing.
     - ``is_aggregate``: whether the result contains only totals over rows, and no raw rows, sampled
       rows or per-row values. Only aggregate queries may run on federated data. The flag is not
       inherited, because a subclass might add to the result.
-    - ``is_collective``: whether the shards depend on each other and must all run at the same time.
     - ``is_bulky``: whether the results are large. The executor then uses fewer shards and does not
       route the results through the scheduler.
+
+    The following are for built-in queries only:
+
+    - ``is_collective``: whether the shards depend on each other and must all run at the same time.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
     - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
       them to the driver. This only applies if the features are split across workers.
@@ -190,6 +200,11 @@ class Query(Payload, Generic[A]):
         raise NotImplementedError
 
     @property
+    def class_name(self) -> str:
+        """The name of the query's class, for error messages."""
+        return type(self).__name__
+
+    @property
     def label(self) -> str:
         """Task name in the Dask dashboard. Queries that share a label should take similar time."""
         return type(self).__name__.lower().removesuffix("query")
@@ -213,8 +228,8 @@ class Query(Payload, Generic[A]):
     def delta(self) -> Self:
         """A smaller version of the query, which omits data already sent in earlier rounds.
 
-        It relies on each block having cached that data. If a block has not, the query raises an
-        error, and the executor retries that block with the full query.
+        It relies on each block having cached that data. If a block has not, the query raises
+        `StaleBlockError`, and the executor retries that block with the full query.
         """
         return self
 
@@ -222,6 +237,13 @@ class Query(Payload, Generic[A]):
     def result_nbytes(self) -> int:
         """Estimated size of a result in bytes. Override this if it can exceed a few megabytes."""
         return 0
+
+    def needed_blocks(self) -> Collection[int] | None:
+        """Return the numbers of the blocks to evaluate, or None for all of them.
+
+        The other blocks are not read, so a mini-batch of data on disk costs only its own blocks.
+        """
+        return None
 
     def finish(self, total: A) -> A:
         """Post-process the total over all blocks."""
@@ -241,13 +263,39 @@ class Query(Payload, Generic[A]):
         this process.
         """
         watch, uses = Stopwatch(), blas_uses()
-        total: TreeSum[A] = TreeSum(n_blocks)
+        total: TreeSum[Any] = TreeSum(n_blocks)
+        skipped = _assign_skipped(list_needed_blocks(self, n_blocks), n_blocks)
         for block in blocks:
+            total.update(((0, number), None) for number in skipped.get(block.number, ()))
             is_whole = not isinstance(block.X, ColumnBlocks)
             result = self(block) if is_whole else evaluate_in_phases(self, block)
             total.add((0, block.number), result)
         blas = blas_name() if blas_uses() > uses else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
+
+
+def list_needed_blocks(query: Query[Any], n_blocks: int) -> list[int] | None:
+    """Return `Query.needed_blocks` in ascending order, after checking that they exist."""
+    if (given := query.needed_blocks()) is None:
+        return None
+    needed = sorted(set(map(int, given)))
+    if not needed or needed[0] < 0 or needed[-1] >= n_blocks:
+        raise IncompatibleError(
+            f"the query {query.what!r} needs the blocks {needed}, but needed_blocks must return at "
+            f"least one number from 0 to {n_blocks - 1}; see DataSummary.row_chunks"
+        )
+    return needed
+
+
+def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, list[int]]:
+    """Map each needed block to the adjacent skipped ones, whose place it fills in a `TreeSum`."""
+    if needed is None:
+        return {}
+    spans = pairwise([0, *needed[1:], n_blocks])
+    return {
+        own: [number for number in range(*span) if number != own]
+        for own, span in zip(needed, spans, strict=True)
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,6 +321,7 @@ class Executor:
 
     source: Source
     is_resident: bool
+    slow_link = ""  # describes the network path to the workers if it is slow or closed
 
     def __init__(self, inner: Executor) -> None:
         self.inner = inner
@@ -318,7 +367,7 @@ def check_aggregate(query: Query[Any], source: Source) -> None:
         parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
         raise IncompatibleError(
             f"the data of {parties} must stay with their parties, and the query "
-            f"{type(query).__name__} ({query.what}) is not declared an aggregate: choose a method "
+            f"{query.class_name} ({query.what}) is not declared an aggregate: choose a method "
             "that needs only sums over rows. If this is your own query, and its result holds no "
             "rows and no value for each row, set is_aggregate = True in its class"
         )
@@ -392,7 +441,8 @@ class Stopwatch:
 class SumRecord(Payload):
     """Base class for dataclasses of sums. Adding two records adds them field by field.
 
-    A field that is None in either record, because it was not requested, is None in the total.
+    Lists, tuples and dicts are added item by item. A field that is None in either record, because
+    it was not requested, is None in the total.
 
     Examples
     --------
@@ -426,7 +476,23 @@ def _field_names(kind: type) -> tuple[str, ...]:
 def _add(a: Any, b: Any) -> Any:
     if a is None or b is None:
         return None
-    return tuple(map(_add, a, b)) if isinstance(a, tuple) else a + b
+    # Subclasses that define their own addition, such as `Counter`, keep it.
+    plus = getattr(type(a), "__add__", None)
+    if plus is None and isinstance(a, dict):
+        return a | b | {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
+    if plus is not list.__add__ and plus is not tuple.__add__:
+        return a + b
+    if len(a) != len(b):
+        raise IncompatibleError(
+            f"the results of blocks are added item by item, but one has {len(a)} items and another "
+            f"{len(b)}: to collect a value from each block, return {{block.number: value}}"
+        )
+    return getattr(type(a), "_make", type(a))(map(_add, a, b))
+
+
+def _merge(left: Any, right: Any) -> Any:
+    """Add two nodes of a `TreeSum`, where None stands for blocks without a result."""
+    return right if left is None else left if right is None else _add(left, right)
 
 
 def count_bytes(value: Any) -> int:
@@ -447,6 +513,9 @@ class TreeSum(Generic[T]):
     pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
     reduction.
 
+    Sums of integers do not depend on their order. Such a value can say so with an attribute
+    ``zero``, its neutral element. `nodes` then adds up all values, so that only one is sent.
+
     Examples
     --------
     >>> total = TreeSum(3)
@@ -462,17 +531,18 @@ class TreeSum(Generic[T]):
         self.n_blocks = n_blocks
         self._top = (n_blocks - 1).bit_length()
         self._nodes: dict[Node, Any] = {}
+        # Every node that was added, and all nodes above it. This set detects overlapping nodes.
+        self._touched: set[Node] = set()
 
     def add(self, node: Node, value: T) -> None:
         """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
         level, index = node
         if not (0 <= level <= self._top and 0 <= index << level < self.n_blocks):
             raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
-        if any(
-            index >> max(other - level, 0) == at >> max(level - other, 0)
-            for other, at in self._nodes
-        ):
+        path = [(up, index >> (up - level)) for up in range(level, self._top + 1)]
+        if node in self._touched or not self._nodes.keys().isdisjoint(path):
             raise ValueError(f"node {node} was added before, or a part of it")
+        self._touched.update(path)
         total: Any = value
         while level < self._top:
             sibling = (level, index ^ 1)
@@ -480,7 +550,7 @@ class TreeSum(Generic[T]):
                 if sibling not in self._nodes:
                     break
                 other = self._nodes.pop(sibling)
-                total = other + total if index & 1 else total + other
+                total = _merge(other, total) if index & 1 else _merge(total, other)
             level, index = level + 1, index >> 1
         self._nodes[level, index] = total
 
@@ -492,7 +562,11 @@ class TreeSum(Generic[T]):
     @property
     def nodes(self) -> list[tuple[Node, T]]:
         """The nodes that have not been merged yet, in block order."""
-        return sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
+        nodes = sorted(self._nodes.items(), key=lambda item: item[0][1] << item[0][0])
+        if len(nodes) < 2 or (zero := getattr(nodes[0][1], "zero", None)) is None:
+            return nodes
+        total = reduce(_merge, (value for _, value in nodes))
+        return [(nodes[0][0], total), *((node, zero) for node, _ in nodes[1:])]
 
     @property
     def value(self) -> T:

@@ -30,6 +30,10 @@ INEXACT = "gradients are too inexact"
 DISAGREEING = "gradients disagree"
 
 
+class NotFiniteError(Exception):
+    """A fit produced non-finite values, because of either the data or a faulty worker."""
+
+
 def check_convergence(
     left: float = math.inf,
     enough: float = 0.0,
@@ -138,6 +142,10 @@ class Solver(Generic[S]):
     >>> solver.tell(state, query, query(Block(0, np.array([[1.0], [3.0]])))).mean
     2.0
     """
+
+    # A solver whose `ask` and `tell` never call BLAS can turn this off, which saves the time that
+    # it takes to limit BLAS to one thread around every call.
+    uses_blas = True
 
     def start(self) -> S:
         """Return the state before the first round."""

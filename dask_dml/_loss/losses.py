@@ -8,6 +8,7 @@ docstring for how to add a loss.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 from scipy.special import expit, log_expit, log_softmax, logit, softmax, xlogy
 
 from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
 
 # Raw predictions are clipped to this magnitude, so that their exponentials cannot overflow. This
 # does not affect the solution, because the loss at such values is too large for a solver to accept.
@@ -71,6 +73,9 @@ class Loss:
     - ``shift_invariant``: whether the loss is unchanged when the same constant is added to all raw
       predictions of a sample.
     - ``is_coupled``: whether a sample's hessian has off-diagonal entries; see `LossTerms.coupling`.
+    - ``has_value``: whether the loss itself is known, and not only its derivatives.
+    - ``has_relative_hessian``: whether the size of the hessians depends on the unit of the target,
+      so that limits on them should be relative to their mean.
     - ``has_width``: whether the loss has a width (scale) parameter; see `LossTerms.width_column`.
     - ``family``: the distribution whose likelihood the loss maximises, or None if standard errors
       are not available.
@@ -84,6 +89,8 @@ class Loss:
     self_concordance = np.inf
     shift_invariant = False
     is_coupled = False
+    has_value = True
+    has_relative_hessian = False
     has_width = False
     has_dispersion = False
     link: ClassVar[Link] = "identity"
@@ -182,7 +189,7 @@ class MultinomialLoss(Loss):
 
 @dataclass(frozen=True, slots=True)
 class BrierLoss(Loss):
-    """Half the squared error against one-hot encoded labels. Random forests minimise this loss.
+    """Half the squared error against one-hot encoded labels, the loss behind the Gini impurity.
 
     A raw prediction is the fraction of the votes for one class. With two classes, there is a single
     output, for the second class.
@@ -193,22 +200,12 @@ class BrierLoss(Loss):
     self_concordance = 0.0
     link = "vote"
 
-    def best_constant(self, mean: Array) -> Array:
-        return mean[-self.n_outputs :]
-
-    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        classes = np.arange(self.n_outputs) if self.n_outputs > 1 else np.ones(1, np.intp)
-        residual = (raw_prediction.T - (target == classes[:, None])).T
-        loss = 0.5 * np.square(residual).sum(axis=1)
-        return LossTerms(loss, residual, np.ones_like(residual) if order == 2 else None, None)
-
     def inverse_link(self, raw_prediction: Array) -> Array:
         """Class probabilities of shape (n, 2) or (n, K)."""
         fractions = np.clip(raw_prediction, 0.0, 1.0)
         if self.n_outputs == 1:
             return np.hstack([1.0 - fractions, fractions])
-        fractions = np.maximum(fractions, 1e-300)  # This avoids 0 / 0 if no class has a vote.
-        return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))
+        return np.asarray(fractions / np.maximum(fractions.sum(axis=1, keepdims=True), 1e-300))
 
 
 class DevianceLoss(Loss):
@@ -406,16 +403,107 @@ def make_log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
     return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
 
 
-RegressionLossName = Literal["squared_error", "absolute_error", "poisson", "gamma", "quantile"]
+@dataclass(frozen=True, slots=True)
+class ReweightedHuberLoss(Loss):
+    """The Huber loss: half the squared error up to an error of ``delta``, and linear beyond it.
+
+    The true hessian is 0 in the linear parts, where a Newton step would be unbounded. We report
+    ``delta / |error|`` there, as in iteratively reweighted least squares, so that a step never
+    overshoots.
+    """
+
+    delta: float
+    has_relative_hessian = True
+
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        error = raw_prediction - target.astype(np.float64, copy=False)[:, None]
+        slope = np.clip(error, -self.delta, self.delta)
+        hessian = self.delta / np.maximum(np.abs(error), self.delta)
+        return LossTerms((slope * (error - 0.5 * slope))[:, 0], slope, hessian, None)
 
 
-def make_regression_loss(name: RegressionLossName, quantile: float) -> Loss:
-    """Return the loss that scikit-learn calls `name`. Only the quantile loss uses `quantile`."""
+@dataclass(frozen=True, slots=True)
+class CustomLoss(Loss):
+    """A user's ``function(y, raw_prediction)`` that returns each sample's gradient and hessian.
+
+    A classifier's ``log_loss`` supplies the link function and the value that is reported. For a
+    regressor it is None: the link is the identity, and the value is unknown.
+    """
+
+    function: Callable[[Any, Any], Any]
+    log_loss: LogisticLoss | MultinomialLoss | None = None
+
+    @property
+    def n_outputs(self) -> int:  # type: ignore[override]
+        return 1 if self.log_loss is None else self.log_loss.n_outputs
+
+    @property
+    def has_value(self) -> bool:  # type: ignore[override]
+        return self.log_loss is not None
+
+    @property
+    def link(self) -> Link:  # type: ignore[override]
+        return (self.log_loss or Loss).link
+
+    def inverse_link(self, raw_prediction: Array) -> Array:
+        return (self.log_loss or Loss()).inverse_link(raw_prediction)
+
+    def best_constant(self, mean: Array) -> Array:
+        return np.zeros(1) if self.log_loss is None else self.log_loss.best_constant(mean)
+
+    def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
+        given = raw_prediction[:, 0] if self.n_outputs == 1 else raw_prediction
+        # The function gets copies, because it may well work in place.
+        gradient, hessian = _check_derivatives(self.function(target.copy(), given.copy()), given)
+        loss = np.full(len(target), np.nan)
+        if self.log_loss is not None:
+            log_probabilities = self.log_loss.log_probabilities(raw_prediction)
+            loss = -log_probabilities[np.arange(len(target)), target.astype(np.intp)]
+        shape = raw_prediction.shape
+        return LossTerms(loss, gradient.reshape(shape), hessian.reshape(shape), None)
+
+
+def _check_derivatives(returned: Any, raw_prediction: Array) -> list[Array]:
+    """Return the result of a user's loss as two arrays, or raise an error that explains it."""
+    shape, call = raw_prediction.shape, "loss(y, raw_prediction)"
+    if not (isinstance(returned, tuple | list) and len(returned) == 2):
+        raise IncompatibleError(
+            f"{call} returned a {type(returned).__name__}, expected a pair: return the gradient "
+            f"and the hessian, each of shape {shape}"
+        )
+    arrays = [np.asarray(part, np.float64) for part in returned]
+    for name, values in zip(("gradient", "hessian"), arrays, strict=True):
+        if values.shape != shape:
+            raise IncompatibleError(
+                f"{call} returned a {name} of shape {values.shape}, expected {shape}: return one "
+                "value for each entry of raw_prediction"
+            )
+        is_bad = ~np.isfinite(values) | ((values < 0.0) & (name == "hessian"))
+        if is_bad.any():
+            expected = "finite and not negative" if name == "hessian" else "finite"
+            raise IncompatibleError(
+                f"{call} returned a {name} of {values[is_bad][0]} for the raw prediction "
+                f"{raw_prediction[is_bad][0]:g}, but it must be {expected}: clip it, for example"
+            )
+    return arrays
+
+
+RegressionLossName = Literal[
+    "squared_error", "absolute_error", "huber", "poisson", "gamma", "tweedie", "quantile"
+]
+
+
+def make_regression_loss(
+    name: RegressionLossName, quantile: float, delta: float, power: float
+) -> Loss:
+    """Return the loss of this name. Each of the other arguments belongs to one loss."""
     losses: dict[RegressionLossName, Loss] = {
         "squared_error": SquaredLoss(),
         "absolute_error": PinballLoss(-1.0, 1.0),
+        "huber": ReweightedHuberLoss(delta),
         "poisson": PoissonLoss(),
         "gamma": GammaLoss(),
+        "tweedie": {1.0: PoissonLoss(), 2.0: GammaLoss()}.get(power, TweedieLoss(power)),
         "quantile": PinballLoss(-quantile, 1.0 - quantile),
     }
     return losses[name]

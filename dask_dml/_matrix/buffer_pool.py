@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 _MIN_BUFFER_BYTES, _MAX_POOLED_BYTES = 2**22, 2**26
+_SMALL_BYTES = 2**16  # The system's allocator keeps arrays below this size in its own pool.
 
 
 class BufferPool:
@@ -27,6 +28,8 @@ class BufferPool:
         """Return an uninitialised array, like `numpy.empty`."""
         n_items = math.prod(shape)
         n_bytes = n_items * np.dtype(dtype).itemsize
+        if n_bytes < _SMALL_BYTES:
+            return np.empty(shape, dtype)
         memory = memoryview(b"")
         # We catch the error instead of checking first, since another thread could empty the list.
         with suppress(IndexError):

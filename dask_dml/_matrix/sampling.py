@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import Any
 
@@ -27,7 +28,7 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     form a random sample that does not depend on how the table is split into blocks.
     """
     ranks: NDArray[np.uint64] = np.array(indices, np.uint64, order="C")
-    offset = np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
+    offset = _hash_seed(seed)
     for start in range(0, ranks.size, _PIECE_ROWS):
         part = ranks.reshape(-1)[start : start + _PIECE_ROWS]  # a view
         part *= np.uint64(0x9E3779B97F4A7C15)
@@ -39,19 +40,19 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     return ranks
 
 
-def count_draws(first: int, n_rows: int, fractions: float | Array, seed: int) -> NDArray[np.uint8]:
-    """Return how many times each row is drawn in a random subsample or bootstrap sample.
+@lru_cache(maxsize=16)
+def _hash_seed(seed: int) -> np.uint64:
+    return np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
+
+
+def is_sampled(first: int, n_rows: int, fraction: float, seed: int) -> NDArray[np.bool_]:
+    """Return which rows are in a random subsample that has about ``fraction`` of all rows.
 
     The result covers ``n_rows`` consecutive rows, starting at the row index ``first``.
-    ``fractions[k]`` is the probability that a row is drawn at least ``k + 1`` times.
     """
-    if np.min(fractions) >= 1.0:
-        return np.full(n_rows, np.size(fractions), np.uint8)
-    ranks = rank_rows(np.arange(first, first + n_rows), seed)
-    drawn = np.zeros(n_rows, np.uint8)
-    for fraction in np.atleast_1d(fractions):
-        drawn += ranks < np.uint64(fraction * 2.0**64)
-    return drawn
+    if not 0.0 < fraction < 1.0:
+        return np.full(n_rows, fraction > 0.0)
+    return rank_rows(np.arange(first, first + n_rows), seed) < np.uint64(fraction * 2.0**64)
 
 
 def choose_rows(ranks: NDArray[np.uint64], n_drawn: int) -> NDArray[np.intp]:

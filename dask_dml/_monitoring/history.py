@@ -165,6 +165,8 @@ class History:
     why: str = ""
     where: str = ""
     layout: str = ""
+    driver: str = "client"  # where the solver ran: "client" or "worker"
+    slow_link: str = ""  # describes the driver's link to the workers if it was slow or closed
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, StageStarted):
@@ -261,7 +263,8 @@ class History:
         Returns
         -------
         DataFrame
-            Its ``attrs`` record the `solver`, `why` it was chosen, `where` the fit ran, and the
+            Its ``attrs`` record the `solver`, `why` it was chosen, `where` the fit ran, whether
+            its `driver` was the "client" or a "worker", and the
             `environment` (library versions and BLAS kernels). For vertically partitioned data, they
             also record the `layout`; see `History`. The columns are:
 
@@ -291,6 +294,9 @@ class History:
         if np.isfinite(validation_loss).any():
             frame.insert(2, "validation_loss", validation_loss)
         frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
+        frame.attrs["driver"] = self.driver
+        if self.slow_link:
+            frame.attrs["slow_link"] = self.slow_link
         frame.attrs["environment"] = describe_environment()
         if self.layout:
             frame.attrs["layout"] = self.layout
@@ -335,6 +341,8 @@ _ADVICE = {
     "busy workers": "Check for other jobs on these workers and machines, and fit when they are "
     "done or on dedicated workers",
     "uneven load": "Split the data into more blocks, which can be moved to other workers",
+    "slow link": "Let a worker drive the fit, with Runtime(driver='auto'), or start the client on "
+    "a machine next to the workers",
     "messages": "Use fewer workers, larger blocks or Runtime(client='local')",
 }
 # For some causes of delay, a description of an alternative fix and its `Runtime` settings. The fix
@@ -390,7 +398,7 @@ def _detect_faults(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
         worst = events.sort_values("cost_s").iloc[-1]
         evidence = f"{worst['worker']} is much slower than the others, and {worst['evidence']}"
         yield "late changes", evidence, worst["cost_s"]
-    is_lost = costly["worker"].isin(faults["worker"][kinds.isin(LOSSES)])
+    is_lost = costly["worker"].isin(faults["worker"][kinds.isin([*LOSSES, "driver-lost"])])
     lost, late = costly[is_lost], costly[~is_lost & costly["kind"].isin(_LATE)]
     lost_s, late_s = lost["cost_s"].sum(), late["cost_s"].sum()
     evidence = f"repeating the work of {_list_workers(lost)} took {lost_s:.1f} s; see faults_"
@@ -423,7 +431,9 @@ def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[tupl
     total_s, megabytes = history["seconds"].sum(), history["bytes"].sum() / 1e6
     lost_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
     lost_s -= faults["cost_s"].sum()
-    if megabytes > 0.0 and lost_s >= 0.5 * total_s:
+    if link := history.attrs.get("slow_link"):
+        yield "slow link", f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting", lost_s
+    elif megabytes > 0.0 and lost_s >= 0.5 * total_s:
         yield (
             "messages",
             f"{lost_s:.1f} of {total_s:.1f} s passed without computing, while workers exchanged "

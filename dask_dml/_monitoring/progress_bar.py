@@ -11,7 +11,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._utils.config import DELAY_S, is_in_notebook, shows_progress_bars
+from dask_dml._utils.config import DELAY_S, is_in_notebook
 
 if TYPE_CHECKING:
     from tqdm import tqdm
@@ -75,7 +75,9 @@ class ProgressBar:
             # slowed by compilation, and any rounds before it were restored from a checkpoint.
             self._first = self._first or (fraction, now_s)
             done, elapsed_s = fraction - self._first[0], now_s - self._first[1]
-            text = f"round {event.round + 1}, objective {event.objective:.6g}"
+            text = f"round {event.round + 1}"
+            if not math.isnan(event.objective):
+                text += f", objective {event.objective:.6g}"
             may_stop = math.isfinite(event.validation_loss)
             if may_stop:
                 text += f", {event.validation_loss:.6g} on the validation set"
@@ -111,14 +113,10 @@ class ProgressBar:
 
     def _start(self, bar: tqdm[Any], run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
-        bar.set_description_str(f"{run.solver}, {run.n_rows:,} rows", refresh=False)
+        size = f", {run.n_rows:,} rows" if run.n_rows else ""  # A private fit does not tell it.
+        bar.set_description_str(f"{run.solver}{size}", refresh=False)
         bar.set_postfix_str("", refresh=False)
         self._estimator, self._first, self._is_in_rounds = _ProgressEstimator(run), None, True
-
-
-def default_progress() -> list[ProgressBar]:
-    """Return a list with the default progress bar, or an empty list if bars are turned off."""
-    return [ProgressBar()] if shows_progress_bars() else []
 
 
 class _ProgressEstimator:

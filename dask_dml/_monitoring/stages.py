@@ -19,12 +19,14 @@ from weakref import WeakSet, ref
 from distributed import Client
 
 from dask_dml._distributed.client import current_client, is_in_task
+from dask_dml._distributed.driver import EventForwarder, current_driver
 from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.loop import Callback, FitEnded, RunSpec, StageStarted
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
-from dask_dml._monitoring.progress_bar import ProgressBar, default_progress
+from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._utils.config import shows_progress_bars
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,7 +51,7 @@ class TrackedCall:
         calling from another thread, so that user callbacks always run in the caller's thread.
         """
         for callback in self.callbacks:
-            if isinstance(callback, History | ProgressBar) or not internal_only:
+            if isinstance(callback, History) or _is_bar(callback) or not internal_only:
                 callback(event)
 
     def begin(self, stage: str) -> None:
@@ -77,7 +79,11 @@ def track_call(
         yield outer
         return
     history = History(getattr(owner, "__name__", type(owner).__name__), new_run_id())
-    call = TrackedCall(owner, history, [history, *default_progress(), *callbacks])
+    driver = current_driver()
+    history.driver = "client" if driver is None else "worker"
+    call = TrackedCall(owner, history, [history, *_default_bars(history.run_id), *callbacks])
+    if driver is not None:
+        call.callbacks = [*call.callbacks, lambda _: driver.check_stopped()]
     client = _get_dashboard_client(client)
     token = _call.set(ref(call))
     try:
@@ -105,6 +111,19 @@ def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
     return call
 
 
+def _default_bars(name: str) -> list[Callback]:
+    """Return the default progress bar, if bars are shown. A driver on a worker forwards to one."""
+    if not shows_progress_bars():
+        return []
+    driver = current_driver()
+    return [ProgressBar() if driver is None else EventForwarder(driver, name)]
+
+
+def _is_bar(callback: Callback) -> bool:
+    is_forwarded = isinstance(callback, EventForwarder) and isinstance(callback.receiver, str)
+    return is_forwarded or isinstance(callback, ProgressBar)
+
+
 def _get_dashboard_client(client: Client | Literal["local"] | None) -> Client | None:
     """Return the client whose dashboard should show a call, or None.
 
@@ -122,7 +141,7 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
     logger = logging.getLogger(COMPILING_LOGGER)
     # A progress bar shows compilation as a stage. Without one, a single message is logged on behalf
     # of this process and all its workers.
-    is_reported = any(isinstance(callback, ProgressBar) for callback in call.callbacks)
+    is_reported = any(map(_is_bar, call.callbacks))
 
     def log_filter(record: logging.LogRecord) -> bool:
         nonlocal is_reported

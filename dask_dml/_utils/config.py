@@ -3,15 +3,53 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, NamedTuple, Self, TypeVar
 
 import dask
+
+from dask_dml._utils.paths import is_url
 
 T = TypeVar("T")
 
 # A progress bar appears only for work that takes longer than this many seconds.
 DELAY_S = 0.5
+
+
+class Settings(NamedTuple):
+    """The settings of a client, which apply to its fit even if a worker runs that fit."""
+
+    section: Mapping[str, Any]  # the ``dml`` section of Dask's configuration
+    folder: str  # the working directory
+    shows_progress: bool
+
+    @classmethod
+    def capture(cls) -> Self:
+        """Return the settings of this process."""
+        return cls(dask.config.get("dml", {}), str(Path.cwd()), shows_progress_bars())
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Use these settings in this thread, instead of those of this process."""
+        token = _settings.set(self)
+        try:
+            yield
+        finally:
+            _settings.reset(token)
+
+
+_settings: ContextVar[Settings | None] = ContextVar("settings", default=None)
+
+
+def resolve_path(location: str | Path) -> str | Path:
+    """Make a relative path refer to the client's working directory; see `Settings`."""
+    settings = _settings.get()
+    if settings is None or is_url(location):
+        return location
+    return str(Path(settings.folder) / Path(location).expanduser())
 
 
 def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
@@ -21,7 +59,8 @@ def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
     error message. ``parse`` converts the value or raises ValueError, as `dask.utils.parse_bytes`
     does.
     """
-    value = dask.config.get(name, None)
+    settings = _settings.get()
+    value = dask.config.get(name, None, None if settings is None else {"dml": settings.section})
     try:
         return parse(default if value is None else value)
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -37,6 +76,8 @@ def shows_progress_bars() -> bool:
     The Dask setting ``dml.progress`` is True, False or "auto". With "auto", bars appear only in
     terminals and notebooks.
     """
+    if (settings := _settings.get()) is not None:
+        return settings.shows_progress
     setting = dask.config.get("dml.progress", "auto")
     return bool(sys.stderr.isatty() or is_in_notebook() if setting == "auto" else setting)
 

@@ -1,4 +1,4 @@
-"""Lazy loading of public packages, whose names are listed in their ``__init__.pyi``.
+"""Lazy loading of optional dependencies, and of public packages from their ``__init__.pyi``.
 
 Workers import only the private modules that they need. Importing every estimator as well would be
 slow, and would add 65 MB to each process.
@@ -7,6 +7,7 @@ slow, and would add 65 MB to each process.
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 import lazy_loader
@@ -21,7 +22,18 @@ _ALTERNATIVES = {
 }
 
 
-def attach(
+def import_extra(name: str, extra: str, purpose: str) -> Any:
+    """Import an optional dependency, or raise an error that names the extra which installs it."""
+    try:
+        return import_module(name)
+    except ModuleNotFoundError as error:
+        raise ModuleNotFoundError(
+            f"{purpose} needs the package {error.name}: pip install 'dask-dml[{extra}]'",
+            name=error.name,
+        ) from error
+
+
+def attach_stub(
     package: str, filename: str
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
     """Return a package's ``__getattr__``, ``__dir__`` and ``__all__``, from its stub file."""

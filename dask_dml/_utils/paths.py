@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import re
+import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from os import PathLike
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from dask_dml.errors import IncompatibleError
+import fsspec
 
+from dask_dml.errors import IncompatibleError, StoreError
+
+# Windows' codes for a denied access, a sharing violation and a lock violation.
+_LOCKED_ERRORS = (5, 32, 33)
+LOCK_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 # This matches the user name and password or token in a URL. Azure URLs are excluded because they
 # have the container name in that position.
 _USER = re.compile(r"\b((?!abfs|wasb)[\w+.-]+://)(?:[^/\s]+|[^/@:\s]*:(?!\d+/)[^@\s]+)@")
@@ -23,26 +30,77 @@ def without_secrets(location: Any) -> str:
     return _QUERY.sub(r"\1...", _USER.sub(r"\1...@", str(location)))
 
 
+def is_url(location: Any) -> bool:
+    """Whether a location is a URL, such as ``s3://bucket/folder``, rather than a local path."""
+    return re.match(r"[\w+.-]+://", str(location)) is not None
+
+
 def refuse_url(path: Any, argument: str) -> None:
     """Raise IncompatibleError if a URL is given where a local path is required."""
-    if re.match(r"[\w+.-]+://", str(path)):
+    if is_url(path):
         raise IncompatibleError(
             f"{argument} must be a file on this machine, found the URL {without_secrets(path)}: "
             "give a path, and copy the file afterwards"
         )
 
 
+def as_local_path(location: str | PathLike[str]) -> Path | None:
+    """Return the path of a local file or a ``file://`` URL, and None for any other URL."""
+    if not is_url(location):
+        return Path(location).expanduser()
+    if not str(location).startswith(("file://", "local://")):
+        return None
+    return Path(fsspec.core.strip_protocol(str(location)))  # fsspec knows file:///C:/folder
+
+
+def is_locked(error: OSError) -> bool:
+    """Whether Windows has refused to touch a file because another program has it open."""
+    return getattr(error, "winerror", None) in _LOCKED_ERRORS
+
+
+def retry_if_locked(rename: Callable[[Path], object], target: Path) -> None:
+    """Call ``rename(target)``, and wait for a virus scanner or a reader to let go if necessary."""
+    for pause_s in LOCK_PAUSES_S:
+        try:
+            rename(target)
+        except OSError as error:
+            if not is_locked(error):
+                raise
+            time.sleep(pause_s)
+        else:
+            return
+    rename(target)
+
+
 @contextmanager
-def atomic_path(path: str | PathLike[str]) -> Iterator[Path]:
-    """Yield a temporary path, and move that file to ``path`` if no exception is raised.
+def atomic_path(
+    path: str | PathLike[str], storage_options: Mapping[str, Any] | None = None
+) -> Iterator[Path]:
+    """Yield a temporary path, and move that file to a path or URL if no exception is raised.
 
     The temporary path keeps the suffix, because libraries use it to choose the file format.
     """
-    refuse_url(path, "path")
-    target = Path(path).resolve()
+    if (target := as_local_path(path)) is None:
+        filesystem, remote = fsspec.core.url_to_fs(str(path), **(storage_options or {}))
+        with TemporaryDirectory() as folder:
+            yield (temporary := Path(folder, f"upload{PurePosixPath(remote).suffix}"))
+            try:
+                filesystem.put_file(str(temporary), remote)
+            except Exception as error:  # noqa: BLE001 - chaining it would leak secrets
+                problem = without_secrets(f"{path} cannot be written ({error!r})")
+            else:
+                return
+        raise StoreError(f"{problem}: check the URL, and the credentials in the environment")
+    check_folder(target := target.resolve())
     temporary = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
     try:
         yield temporary
-        temporary.replace(target)
+        retry_if_locked(temporary.replace, target)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def check_folder(path: str | PathLike[str]) -> None:
+    """Raise FileNotFoundError if a local file cannot be written because its folder is absent."""
+    if (file := as_local_path(path)) and not (folder := file.resolve().parent).is_dir():
+        raise FileNotFoundError(f"there is no folder {folder}: create it, or choose another path")

@@ -146,6 +146,20 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
     return read(encoded.data)
 
 
+def require(condition: object, name: str) -> None:
+    """Raise ValueError unless a condition on the decoded value ``name`` holds."""
+    if not condition:
+        raise ValueError(f"{name} has impossible values")
+
+
+def check_arrays(dtype: Any, shape: tuple[Any, ...], **arrays: Any) -> None:
+    """Raise ValueError unless the decoded values, passed by name, have this dtype and shape."""
+    for name, array in arrays.items():
+        found = (array.dtype, array.shape) if isinstance(array, np.ndarray) else type(array)
+        if found != (np.dtype(dtype), shape):
+            raise ValueError(f"{name} is {found}, expected {np.dtype(dtype)} of shape {shape}")
+
+
 def _tag_builtin(value: Any) -> tuple[str, Any] | None:
     """Convert a Python or NumPy value that has no JSON equivalent, such as a tuple or a dtype.
 

@@ -6,29 +6,32 @@ They follow the conventions described in `_matrix.kernels`.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, read_only, record, writable
-from dask_dml._matrix.kernels.products import add_tile
-from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, total
+from dask_dml._matrix.kernels.jit import borrowing, compiled, read_only, record, writable
+from dask_dml._matrix.kernels.moments import dense_pieces
+from dask_dml._matrix.kernels.nearest import PANEL_CENTERS, TILE_ROWS, find_two_lowest_scores
+from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, total
 from dask_dml._matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
 
+_FLOAT32_EPS = float(np.finfo(np.float32).eps)
+# Between these bounds, squared norms neither underflow nor overflow in float32.
+_MIN_SQUARE, _MAX_SQUARE = 1e-30, 1e30
+
 
 class _Centers(NamedTuple):
-    """The cluster centres in the layouts that the SIMD kernel needs, with `origin` subtracted."""
+    """The cluster centres in the layouts that the kernel needs, with `origin` subtracted."""
 
-    # The negated centres, split into groups of eight. Each group is transposed, so the shape is
-    # (n_groups, n_features, 8).
-    panels: Array
-    half_squares: Array  # half the squared norm of each centre
-    # All centres in one 1-D array, followed by eight zeros that keep SIMD loads in bounds.
-    flat: Array
+    exact: Array  # one row per centre, padded with zeros to a multiple of eight features
+    squares: Array  # the squared norm of each centre
+    # The negated centres in float32, and half their squared norms; see `find_two_lowest_scores`.
+    panels: NDArray[np.float32]
+    half_squares: NDArray[np.float32]
 
 
 class _Assignment(NamedTuple):
@@ -50,7 +53,7 @@ _ASSIGNMENT = record(
 
 
 def assign_rows(
-    pieces: Iterable[Array],
+    X: NDArray[Any],
     weight: Array | None,
     centers: Array,
     origin: Array,
@@ -61,93 +64,97 @@ def assign_rows(
 
     Ties go to the centre with the lowest index.
 
-    - ``pieces`` yields the n samples in consecutive batches. The batches are modified in place.
-    - ``centers`` has shape (k, p).
+    - ``X`` has shape (n, p), and ``centers`` has shape (k, p).
     - ``origin`` (p,) is subtracted from the samples and the centres, to preserve precision.
     - ``weight``, ``labels`` and ``distance2`` have shape (n,).
 
     Returns the total weight of each cluster, shape (k,), and the weighted sum of its samples
     relative to the origin, shape (k, p).
     """
-    centers = centers - origin
     k, p = centers.shape
-    n_panels, start = -(-k // LANES), 0
-    padded = np.zeros((n_panels * LANES, p))
-    padded[:k] = centers
-    # We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c. The term |x|**2 / 2 is the same for
-    # all centres, so it is not needed to find the nearest one.
-    panels = np.ascontiguousarray(-padded.reshape(n_panels, LANES, p).transpose(0, 2, 1))
-    half_squares = np.full(n_panels * LANES, np.inf)
-    half_squares[:k] = 0.5 * (centers * centers).sum(axis=1)
-    prepared = _Centers(panels, half_squares, np.append(centers.ravel(), np.zeros(LANES)))
-    weights, sums = np.zeros(k), np.zeros((k, p))
-    for rows in pieces:
-        row_slice = slice(start, start + len(rows))
-        piece_weight = np.empty(0) if weight is None else weight[row_slice]
-        out = _Assignment(weights, sums, labels[row_slice], distance2[row_slice])
-        _kernel()(rows, piece_weight, origin, prepared, out)
-        start = row_slice.stop
-    return weights, sums
+    n_panels, n_padded = -(-k // PANEL_CENTERS), -(-p // LANES) * LANES
+    exact, padded_origin = np.zeros((n_panels * PANEL_CENTERS, n_padded)), np.zeros(n_padded)
+    exact[:k, :p], padded_origin[:p] = centers - origin, origin
+    with np.errstate(over="ignore"):
+        squares = (exact * exact).sum(axis=1)
+        panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
+        half_squares = np.where(np.arange(len(exact)) < k, 0.5 * squares, np.inf)
+        single = (np.ascontiguousarray(each, np.float32) for each in (panels, half_squares))
+        prepared = _Centers(exact, squares, *single)
+    weights, sums = np.zeros(k), np.zeros((k, n_padded))
+    for rows, piece in dense_pieces(X, TILE_ROWS):
+        piece_weight = np.empty(0) if weight is None else weight[rows]
+        out = _Assignment(weights, sums, labels[rows], distance2[rows])
+        _kernel(piece.dtype)(piece, piece_weight, padded_origin, prepared, out)
+    return weights, sums[:, :p].copy()
 
 
 @functools.cache
-def _kernel() -> Any:
-    vector = types.Array(types.float64, 1, "C", readonly=True)
-    panels = types.Array(types.float64, 3, "C", readonly=True)
-    centers = record(_Centers, panels=panels, half_squares=vector, flat=vector)
-    return compiled(_assign, types.void(writable(2), vector, vector, centers, _ASSIGNMENT))
+def _kernel(dtype: Any) -> Any:
+    centers = record(
+        _Centers,
+        exact=read_only(2),
+        squares=read_only(1),
+        panels=read_only(3, np.float32),
+        half_squares=read_only(1, np.float32),
+    )
+    vector = read_only(1)
+    return compiled(_assign, types.void(read_only(2, dtype), vector, vector, centers, _ASSIGNMENT))
 
 
-def _assign(
-    rows: Array, weight: Array, origin: Array, prepared: _Centers, out: _Assignment
-) -> None:
-    panels, half_squares, centers = prepared.panels, prepared.half_squares, prepared.flat
+def _assign(X: Any, weight: Array, origin: Array, prepared: _Centers, out: _Assignment) -> None:
+    """Find the nearest centres in float32, and check close calls in float64.
+
+    We have |x - c|**2 / 2 = |x|**2 / 2 + |c|**2 / 2 - x @ c, and call the last two terms the score.
+    Scores in float32 are fast, but their rounding differs between CPUs. They decide only if the
+    best one leads by more than rounding could explain, so the labels are the same on every CPU.
+    """
+    centers, squares = prepared.exact, prepared.squares
     weights, sums, labels, distance2 = out.weights, out.sums, out.labels, out.distance2
-    n_rows, p = rows.shape
-    n_panels, size = len(panels), p * LANES
-    scores = np.empty((LANES, n_panels * LANES))
-    tail = np.zeros((LANES, p))
-    last = np.zeros(p + LANES)
-    for start in range(0, n_rows, LANES):
-        n = min(LANES, n_rows - start)
-        for r in range(LANES):
-            scores[r] = half_squares
-        for i in range(start, start + n):
-            for j in range(p):
-                rows[i, j] -= origin[j]
-        if n < LANES:
-            tail[:n] = rows[start:]
-        for g in range(n_panels):
-            if n == LANES:
-                add_tile(rows, start * p, p, 1, panels, g * size, p, scores, g * LANES, n_panels)
-            else:
-                add_tile(tail, 0, p, 1, panels, g * size, p, scores, g * LANES, n_panels)
+    (n_rows, p), k, n_padded = X.shape, len(weights), len(origin)
+    rows, tile = np.zeros((TILE_ROWS, n_padded)), np.zeros((p, TILE_ROWS), np.float32)
+    found, best = np.zeros((3, TILE_ROWS), np.float32), np.zeros(TILE_ROWS, np.int32)
+    largest, tolerance = squares.max(), 2.0 * (p + 8) * _FLOAT32_EPS
+    for start in range(0, n_rows, TILE_ROWS):
+        n = min(TILE_ROWS, n_rows - start)
         for r in range(n):
-            i = start + r
-            nearest, best_score = 0, scores[r, 0]
-            for c in range(1, len(weights)):
-                if scores[r, c] < best_score:
-                    nearest, best_score = c, scores[r, c]
-            labels[i] = nearest
+            at = (start + r) * p
+            if at + n_padded > X.size:  # SIMD loads would read past the end of the array.
+                for j in range(p):
+                    rows[r, j] = X[start + r, j] - origin[j]
+                continue
+            for j in range(0, p, LANES):
+                shifted = load(X, at + j) - load(origin, j)
+                store(rows, r * n_padded + j, blend(shifted, splat(0.0), p - j))
+        if k > 1:
+            find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, found, best)
+        for r in range(n):
+            nearest, i, row_square = np.int64(best[r]), start + r, 1.0 * found[2, r]
+            # A centre that is nearer than the best one cannot have a larger squared norm than this.
+            bound = row_square + min(largest, 8.0 * row_square + 2.0 * squares[nearest])
+            is_clear = found[1, r] - found[0, r] > tolerance * bound
+            least = _compute_distance2(rows, r, centers, nearest)
+            if k > 1 and not (is_clear and _MIN_SQUARE < bound < _MAX_SQUARE):
+                nearest, least = np.int64(0), _compute_distance2(rows, r, centers, 0)
+                for c in range(1, k):
+                    other = _compute_distance2(rows, r, centers, c)
+                    if other < least:
+                        nearest, least = np.int64(c), other
             w = weight[i] if len(weight) > 0 else 1.0
-            # We recompute the distance directly, because deriving a small distance from `scores`
-            # suffers from cancellation. A row near the end of `rows` is first copied to a padded
-            # buffer, so that SIMD loads do not read past the end of the array.
-            at = i * p
-            sum_squares = splat(0.0)
-            if at + p + LANES > rows.size:
-                last[:p] = rows[i]
-                for j in range(0, p, LANES):
-                    difference = load(last, j) - load(centers, nearest * p + j)
-                    sum_squares += blend(difference * difference, splat(0.0), p - j)
-            else:
-                for j in range(0, p, LANES):
-                    difference = load(rows, at + j) - load(centers, nearest * p + j)
-                    sum_squares += blend(difference * difference, splat(0.0), p - j)
-            distance2[i] = total(sum_squares)
+            labels[i], distance2[i] = nearest, least
             weights[nearest] += w
-            for j in range(p):
-                sums[nearest, j] += w * rows[i, j]
+            for j in range(0, p, LANES):
+                to = nearest * n_padded + j
+                store(sums, to, load(sums, to) + splat(w) * load(rows, r * n_padded + j))
+
+
+@borrowing
+def _compute_distance2(rows: Array, r: int, centers: Array, c: int) -> Any:
+    sum_squares, n_padded = splat(0.0), rows.shape[1]
+    for j in range(0, n_padded, LANES):
+        difference = load(rows, r * n_padded + j) - load(centers, c * n_padded + j)
+        sum_squares += difference * difference
+    return total(sum_squares)
 
 
 def assign_sparse_rows(

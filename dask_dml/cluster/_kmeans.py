@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import field
 from functools import partial
 from numbers import Integral
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,15 +20,24 @@ from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
-from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
+from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, compute_squared_distances
 from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
-from dask_dml.core._estimator import Estimator, RunParameters, ask, train
+from dask_dml.core._estimator import Estimator, RunParameters
 from dask_dml.errors import DataError, IncompatibleError
+
+_MAX_AUTO_INITS = 10
+# One run on the subsample for this many samples takes a small part of a fit's time.
+_ROWS_PER_INIT = 100_000
+# A run's time is proportional to `n_clusters * (n_features + _FIXED_FEATURES)`. Runs that come to
+# `_CHEAP_INITS` in this unit take a fraction of a second, and are made for any size of data.
+_FIXED_FEATURES, _CHEAP_INITS = 32, 5_000
+_PIECE_VALUES = 2**21  # Labels are predicted on several threads, this many values at a time.
 
 
 @with_parameters
@@ -58,7 +67,8 @@ class KMeans(
     n_init : int or "auto"
         Number of times that k-means is run on a subsample, with different seeds. The best result is
         then refined on the full data. "auto" means 1 for "k-means++", as in scikit-learn, and 10
-        otherwise.
+        for "random" or a callable. For "k-means||" it is also 10, but fewer if there are so many
+        clusters and features that the runs would take longer than the rest of the fit.
     max_iter : int
         Maximum number of iterations.
     tol : float
@@ -103,6 +113,7 @@ class KMeans(
     algorithm: Literal["lloyd", "elkan", "full", "auto"] = no_effect("lloyd")
 
     _fitted = ("cluster_centers",)
+    _shapes: ClassVar = {"cluster_centers": ("kp",)}
     _fitted_numbers = ("inertia", "n_iter", "n_passes")
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
@@ -125,8 +136,13 @@ class KMeans(
         DataError
             If there are fewer samples than clusters, or if X has missing or infinite values.
         """
-        rows = open_rows(X)
-        state = train(self, partial(self._make_solver, rows.is_pinned), rows.X, None, sample_weight)
+        self._check_arguments()
+        rows = open_rows(X, None, sample_weight)
+        with self._open_run(rows) as run:
+            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            solver = self._make_solver(rows.is_pinned, summary.total)
+            state, passes = run.train(solver, run.describe(type(self).__name__), summary)
+        self.n_iter_, self.n_passes_ = state.n_iter, passes
         last = state if self._has_centers else state.second
         self.cluster_centers_, self.inertia_ = last.centers.astype(rows.dtype), last.value
         self.labels_ = self.predict(X)
@@ -137,7 +153,7 @@ class KMeans(
                 f"({self.n_clusters}). Possibly due to duplicate points in X"
                 f"{hidden if rows.is_pinned else ''}. Ask for fewer clusters",
                 ConvergenceWarning,
-                stacklevel=2,
+                stacklevel=3,
             )
         return self
 
@@ -158,7 +174,7 @@ class KMeans(
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
         check_is_fitted(self)
-        return -float(ask(self, Inertia(self.cluster_centers_), X, None, sample_weight))
+        return -float(self._ask(Inertia(self.cluster_centers_), X, None, sample_weight))
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -169,13 +185,13 @@ class KMeans(
     def _has_centers(self) -> bool:
         return not (isinstance(self.init, str) or callable(self.init))
 
-    @property
-    def _n_init(self) -> int:
-        if self._has_centers:
-            return 1
-        if self.n_init == "auto":
-            return 1 if self.init == "k-means++" else 10
-        return int(self.n_init)
+    def _count_inits(self, n_rows: int, n_features: int) -> int:
+        if self.n_init != "auto":
+            return int(self.n_init)
+        if self.init == "k-means||":
+            n_cheap = _CHEAP_INITS // (self.n_clusters * (n_features + _FIXED_FEATURES))
+            return min(max(n_rows // _ROWS_PER_INIT, n_cheap, 1), _MAX_AUTO_INITS)
+        return 1 if self.init == "k-means++" else _MAX_AUTO_INITS
 
     @property
     def _n_features_out(self) -> int:
@@ -193,7 +209,7 @@ class KMeans(
             warnings.warn(
                 "algorithm='elkan' doesn't make sense for a single cluster: leave algorithm out",
                 RuntimeWarning,
-                stacklevel=4,
+                stacklevel=5,
             )
 
     def _make_solver(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
@@ -205,12 +221,12 @@ class KMeans(
         center_shift_tol = self.tol * float(summary.variance.mean())
         lloyd = PartyLloyd if is_pinned else Lloyd
         if self._has_centers:
-            if self.n_init not in ("auto", self._n_init):
+            if self.n_init not in ("auto", 1):
                 warnings.warn(
                     "Explicit initial center position passed: performing only one init in KMeans "
                     f"instead of n_init={self.n_init}. Leave n_init out",
                     RuntimeWarning,
-                    stacklevel=4,
+                    stacklevel=5,
                 )
             centers = check_centers(self.init, self.n_clusters, len(summary.mean))
             return lloyd(centers, self.max_iter, center_shift_tol)
@@ -220,7 +236,8 @@ class KMeans(
                 "parties (owners=): leave init out, or give the initial centers as an array"
             )
         seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
-        starts = Starts(self.init, self.n_clusters, self._n_init, self.max_iter, seed)
+        n_init = self._count_inits(summary.n_rows, len(summary.mean))
+        starts = Starts(self.init, self.n_clusters, n_init, self.max_iter, seed)
         seeding = Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
         return SequentialSolver(
             seeding, lambda seeded: lloyd(seeded.centers, self.max_iter, center_shift_tol)
@@ -228,9 +245,10 @@ class KMeans(
 
 
 def _predict_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:
-    nearest = Nearest(X, centers)
-    check_finite(nearest.distance2[:, None], X, names)
-    return nearest.labels
+    n_rows = max(_PIECE_VALUES // X.shape[1], 1) if isinstance(X, np.ndarray) else X.shape[0]
+    pieces = map_row_batches(partial(Nearest, centers=centers), X, max(n_rows, 1))
+    check_finite(np.concatenate([each.distance2 for each in pieces])[:, None], X, names)
+    return np.concatenate([each.labels for each in pieces])
 
 
 def _compute_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:

@@ -19,13 +19,13 @@ from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._matrix.operations import (
     as_csr,
     as_dense,
-    design_blocks,
     matrix_nbytes,
     stack_rows,
     take_rows,
 )
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError
 
 _ROWS = frozenset({"X", "sample_weight"})
 
@@ -87,12 +87,16 @@ class Nearest:
 
         X, (n_rows, n_columns) = _dense_or_csr(X), X.shape
         centers = np.asarray(centers, np.float64)
+        if centers.shape[1:] != (n_columns,) or not len(centers):  # Kernels do not check bounds.
+            raise DataError(
+                f"X has {n_columns} columns, but the centres have shape {centers.shape}"
+            )
         # We copy the origin because the kernel requires an aligned array.
         origin = choose_origin(centers) if origin is None else origin.copy()
         self.labels, self.distance2 = np.empty(n_rows, np.int32), np.empty(n_rows)
         arguments = weight, centers, origin, self.labels, self.distance2
         if isinstance(X, np.ndarray):
-            sums = assign_rows(design_blocks(X, n_columns, None), *arguments)
+            sums = assign_rows(X, *arguments)
         else:
             sums = assign_sparse_rows(X, *arguments)
         inertia = self.distance2 if weight is None else weight * self.distance2
@@ -228,8 +232,10 @@ class SelectDistantRows(Query[SelectedRows]):
             ranks = rank_rows(np.arange(first, first + len(weight)), self.seed)
             draws = np.log((ranks + 0.5) / 2.0**64)
             np.divide(draws, sampling_weight, out=keys, where=sampling_weight > 0.0)
-        best = np.argsort(-keys, kind="stable")[: self.n_rows]
-        best = best[keys[best] > -np.inf]
+        n_others = max(len(keys) - self.n_rows, 0)
+        lowest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
+        best = np.flatnonzero((keys >= lowest) & (keys > -np.inf))
+        best = best[np.argsort(-keys[best], kind="stable")[: self.n_rows]]
         rows = _dense_or_csr(take_rows(X, best)).astype(np.float64)
         return SelectedRows(
             self.n_rows, keys[best], rows, weight[best], float(sampling_weight.sum())

@@ -45,7 +45,6 @@ from dask_dml.errors import DataError
 _N_DRAWS = 3
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
-_SWAPS_PER_CENTER = 3  # Local search tries this many centre replacements per cluster.
 _MAX_SAMPLE_ITER = 50  # maximum number of Lloyd iterations in each k-means run on the subsample
 # Federated data is first divided into this many small clusters for each cluster requested.
 _POINTS_PER_CENTER = 4
@@ -78,6 +77,7 @@ class Starts:
     n_init: int
     max_iter: int
     seed: int
+    swaps_per_center: int = 3  # Local search tries this many centre replacements per cluster.
 
     def best(self, points: Any, weight: Array) -> Array:
         """Cluster the points ``n_init`` times, and return the centres with the lowest inertia.
@@ -120,7 +120,8 @@ class Starts:
         _, chosen = kmeans_plusplus(
             _shift_to_origin(points), k, sample_weight=weight, random_state=seed
         )
-        return _local_search(points, weight, dense(points[chosen]), seed)
+        centers, n_swaps = dense(points[chosen]), self.swaps_per_center * k
+        return _local_search(points, weight, centers, n_swaps, seed) if n_swaps else centers
 
 
 def _shift_to_origin(points: Any) -> Any:
@@ -133,33 +134,40 @@ def _shift_to_origin(points: Any) -> Any:
     return moved
 
 
-def _local_search(rows: Any, weight: Array, centers: Array, seed: int) -> Array:
+def _local_search(rows: Any, weight: Array, centers: Array, n_swaps: int, seed: int) -> Array:
     """Improve the centres by local search.
 
     Each step replaces the least useful centre with a distant sample, if that lowers the inertia.
     """
-    centers, generator, every = centers.copy(), np.random.default_rng(seed), np.arange(len(weight))
+    centers, generator = centers.copy(), np.random.default_rng(seed)
     distance2 = compute_squared_distances(rows, centers)
-    for _ in range(_SWAPS_PER_CENTER * len(centers)):
-        first = distance2.argmin(axis=1)
-        nearest = distance2[every, first]
-        sampling_weight = weight * nearest
-        if not sampling_weight.any():
+    first, nearest, second = _find_two_nearest(distance2)
+    for _ in range(n_swaps):
+        cumulative = (weight * nearest).cumsum()
+        if not cumulative[-1] > 0.0:
             break
         (row,) = dense(
-            rows[[generator.choice(len(weight), p=sampling_weight / sampling_weight.sum())]]
+            rows[[cumulative.searchsorted(generator.random() * cumulative[-1], "right")]]
         )
         new = Nearest(rows, row[None]).distance2
-        distance2[every, first] = np.inf
-        second = distance2.min(axis=1)
-        distance2[every, first] = nearest
         with_new = np.minimum(nearest, new)
-        missed = weight * (np.minimum(second, new) - with_new)
-        loss = np.bincount(first, missed, len(centers))
+        loss = np.bincount(first, weight * (np.minimum(second, new) - with_new), len(centers))
         worst = int(loss.argmin())
-        if weight @ with_new + loss[worst] < sampling_weight.sum():
+        if (weight * with_new).sum() + loss[worst] < cumulative[-1]:
+            changed = np.flatnonzero(np.minimum(distance2[:, worst], new) <= second)
             centers[worst], distance2[:, worst] = row, new
+            first[changed], nearest[changed], second[changed] = _find_two_nearest(
+                distance2[changed]
+            )
     return centers
+
+
+def _find_two_nearest(distance2: Array) -> tuple[NDArray[np.intp], Array, Array]:
+    """Return the index of each row's smallest entry, that entry, and the second smallest."""
+    others, every = distance2.copy(), np.arange(len(distance2))
+    first = distance2.argmin(axis=1)
+    others[every, first] = np.inf
+    return first, distance2[every, first], others.min(axis=1)
 
 
 # -- initialisation from a subsample --------------------------------------------------------------
@@ -248,7 +256,9 @@ class Seeding(Solver[SeedingState]):
             weight = result.weight if has_all else np.ones(n_new)
             if has_all or starts.init not in ("k-means||", "k-means++"):
                 return replace(state, centers=starts.best(rows, weight), reason=CONVERGED)
-            return replace(state, centers=replace(starts, n_init=1).best(rows, weight))
+            # Rough centres are enough to tell which samples are far from them.
+            rough = replace(starts, n_init=1, swaps_per_center=0)
+            return replace(state, centers=rough.best(rows, weight))
         if n_draws < _N_DRAWS and not has_all:
             return replace(state, value=result.total)
         centers = starts.best(rows, self._weights(state))

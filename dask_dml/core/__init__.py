@@ -4,7 +4,8 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Block, Query, Step, SumRecord
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, Solver, State, check_convergence
 from dask_dml._utils.param_validation import with_parameters
-from dask_dml.core._estimator import Estimator, RunParameters, ask, train
+from dask_dml.core._custom import ask, map_rows, train
+from dask_dml.core._estimator import Estimator, RunParameters
 
 __all__ = [
     "CONVERGED",
@@ -20,6 +21,7 @@ __all__ = [
     "SumRecord",
     "ask",
     "check_convergence",
+    "map_rows",
     "train",
     "with_parameters",
 ]

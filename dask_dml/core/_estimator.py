@@ -1,6 +1,6 @@
 """The base class of all estimators, which opens the data, runs the fit and records its history.
 
-Most models only need `train` and `ask`. Models that need more control call `_open_run` directly.
+The built-in models call `_open_run`. Custom ones use the functions of `_custom`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from dataclasses import dataclass, replace
 from functools import partial, wraps
 from os import PathLike
 from pathlib import Path
-from typing import Any, ClassVar, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
 
 import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
+from sklearn.base import ClassifierMixin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import Storable, get_object_state
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.set_output import RowTransformer
@@ -33,21 +35,29 @@ from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
+from dask_dml._distributed.driver import current_driver
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.checkpoint import Checkpoint, CheckpointManager, describe_fit
+from dask_dml._engine.checkpoint import (
+    Checkpoint,
+    CheckpointManager,
+    Replicator,
+    StateKeeper,
+    describe_fit,
+)
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
 from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.local_sgd import DescentState, LocalDescent
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
-from dask_dml._engine.solver import S, Solver
+from dask_dml._engine.solver import Solver
 from dask_dml._monitoring.history import Diagnosis, History, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DaskDMLError, DataError, IncompatibleError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data
 # directly to the final estimator of a pipeline.
@@ -64,7 +74,7 @@ class Run:
     source: Source
     executor: Executor
     run_id: str
-    checkpoints: CheckpointManager | None
+    checkpoints: StateKeeper | None
     history: History
     callbacks: Sequence[Callback]  # `history` is one of these callbacks.
     plan: TrainingPlan
@@ -94,6 +104,18 @@ class Run:
     ) -> tuple[Any, float]:
         """Run the solver until it stops; see `run`."""
         return run(solver, self.executor, spec, summary, self.callbacks, passes, self.checkpoints)
+
+    def descend(
+        self, descent: LocalDescent[Any], spec: RunSpec, summary: RoundResult[Any]
+    ) -> DescentState:
+        """Run SGD as `plan` asks: synchronously, with a parameter server, or among peers."""
+        if self.plan.is_synchronous:
+            state: DescentState = self.train(descent, spec, summary)[0]
+            return state
+        # Imported lazily, because most fits are synchronous.
+        from dask_dml._asynchronous.sgd import run_sgd_on_workers
+
+        return run_sgd_on_workers(self.plan, descent, self.executor, spec, summary, self.callbacks)
 
 
 @with_parameters
@@ -142,7 +164,7 @@ def rollback_on_error(method: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-class Estimator(Storable):
+class Estimator(FitsNearWorkers, Storable):
     """Base class for all estimators.
 
     Attributes
@@ -191,6 +213,13 @@ class Estimator(Storable):
     _target_kind: ClassVar[TargetKind] = TargetKind.NONE
     # Whether the estimator supports multi-output targets, that is, a y with several columns.
     _is_multi_output: ClassVar[bool] = False
+    # Whether it fits such columns one after another, in which case it cannot resume.
+    _fits_targets_in_turn: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if issubclass(cls, ClassifierMixin):
+            cls._target_kind = TargetKind.CLASSES
 
     def diagnose(self) -> Diagnosis:
         """Report what slowed down or disrupted the last fit, and how to fix it.
@@ -213,7 +242,7 @@ class Estimator(Storable):
         Nothing slowed or disturbed this fit.
         """
         check_is_fitted(self)
-        if "history_" not in vars(self):
+        if "_history" not in vars(self):
             raise IncompatibleError(
                 f"{type(self).__name__}.diagnose() needs the history of the fit, which is not kept "
                 "in a saved model, and this one was loaded: call it before you save the model"
@@ -232,7 +261,23 @@ class Estimator(Storable):
     def __getstate__(self) -> dict[str, Any]:
         # Drop lazy attributes such as `labels_`, whose task graphs hold training data or futures.
         state = super().__getstate__()
-        return {name: value for name, value in state.items() if not is_dask_collection(value)}
+        # The tables of the history are dropped too, since skops, and so MLflow, rejects DataFrames.
+        derived = ("history_", "faults_") if "_history" in state else ()
+        return {
+            name: value
+            for name, value in state.items()
+            if not (name in derived or (name.endswith("_") and is_dask_collection(value)))
+        }
+
+    if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
+
+        def __getattr__(self, name: str) -> Any:
+            """Rebuild the tables that `__getstate__` has dropped, when they are first needed."""
+            if name in ("history_", "faults_") and "_history" in vars(self):
+                self.history_, self.faults_ = self._history.frame(), self._history.faults_frame()
+                self.history_.attrs["environment"] = dict(self.environment_)
+                return vars(self)[name]
+            return super().__getattr__(name)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         # Unlike pickling, copying keeps the lazy attributes.
@@ -287,7 +332,11 @@ class Estimator(Storable):
             source, history = rows.source(self), call.history
             run_id = history.run_id if is_fit else new_run_id()
             source, history.layout = runtime.arrange_columns(source, needs_rows, stays_for)
-            checkpoints = self._make_checkpoint_manager(source, run_id, history) if is_fit else None
+            checkpoints: StateKeeper | None = None
+            if is_fit and self.checkpoint is not None:
+                checkpoints = self._open_checkpoint(self.checkpoint, source, history)
+            elif is_fit:
+                checkpoints = self._open_replica(source, history)
             small = load_into_this_process(source) if self.runtime is None and may_fetch else None
             executor: Executor
             if small is None:
@@ -298,6 +347,7 @@ class Estimator(Storable):
             opened.callback(executor.close)
             is_local = isinstance(executor, LocalExecutor)
             history.where = "in this process" if is_local else "on a cluster"
+            history.slow_link = executor.slow_link
             if small is not None:
                 megabytes = sum(source.block_nbytes) / 1e6
                 history.where += f", faster than a cluster: {megabytes:.2g} MB"
@@ -328,6 +378,16 @@ class Estimator(Storable):
         self.history_, self.faults_ = history.frame(), history.faults_frame()
         self._history, self.environment_ = history, dict(self.history_.attrs["environment"])
 
+    def _ask(
+        self, query: Query[A], X: Any, y: Any, sample_weight: Any, steps: Sequence[Step] = ()
+    ) -> A:
+        """Run the steps and then a query on new data, and return the sum of the query's results."""
+        with self._open_run(self._open_rows(X, y, sample_weight), is_fit=False) as run:
+            self._check_width(len(run.source.feature_names))
+            for step in steps:
+                run.executor.derive(step)
+            return run.executor.ask(query).total
+
     def _track_call(self, is_fit: bool = True) -> AbstractContextManager[TrackedCall]:
         """Return a context manager that reports the progress of a method call.
 
@@ -343,27 +403,41 @@ class Estimator(Storable):
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
 
-    def _make_checkpoint_manager(
-        self, source: Source, run_id: str, history: History
-    ) -> CheckpointManager | None:
-        """Return a manager for the ``checkpoint`` location, or None if there is no location.
-
-        Raises `IncompatibleError` for a multi-output target, which checkpoints do not support.
-        """
-        location, name = self.checkpoint, type(self).__name__
-        if location is None:
-            return None
+    def _open_checkpoint(
+        self, location: Checkpoint | str | Path, source: Source, history: History
+    ) -> CheckpointManager:
+        """Open the user's checkpoint location."""
+        name = type(self).__name__
         shape = np.shape(getattr(source, "y", ()))
-        if len(shape) == 2:
+        if len(shape) == 2 and self._fits_targets_in_turn:
             raise IncompatibleError(
                 f"{name}(checkpoint=...) supports only one target, but y has shape {shape}: "
                 "leave the checkpoint out, or fit each column by itself"
             )
-        fit = describe_fit(
-            name, self._plain_params(), source.row_chunks, source.feature_names, get_object_state
-        )
         location = location if isinstance(location, Checkpoint) else Checkpoint(location)
-        return CheckpointManager(location, fit, run_id, history)
+        return CheckpointManager(location, self._describe_fit(source), history.run_id, history)
+
+    def _open_replica(self, source: Source, history: History) -> Replicator | None:
+        """If the driver is on a worker, arrange for the fit to survive that worker.
+
+        A fit that could not write a checkpoint has no replica either, and would start afresh.
+        """
+        if (driver := current_driver()) is None:
+            return None
+        if driver.replicas.is_restarted:
+            # If the fit resumes from a replica, its history and this event are replaced.
+            history.add_faults((driver.replicas.describe_restart("started afresh", 0.0),), -1)
+        is_in_turn = self._fits_targets_in_turn and np.ndim(getattr(source, "y", ())) == 2
+        if is_in_turn or not self._runtime().plan.is_default:
+            return None
+        try:
+            return Replicator(driver.replicas, self._describe_fit(source), history.run_id, history)
+        except (TypeError, DaskDMLError):  # a parameter is not plain data
+            return None
+
+    def _describe_fit(self, source: Source) -> dict[str, Any]:
+        layout = source.row_chunks, source.feature_names
+        return describe_fit(type(self).__name__, self._plain_params(), *layout, get_object_state)
 
     def _expected_rounds(self, source: Source) -> int:
         """Estimate the number of training rounds, to decide if rebalancing the data is worth it."""
@@ -492,7 +566,9 @@ class Estimator(Storable):
         """Check the feature names against those seen during fit, as scikit-learn does."""
         columns = getattr(X, "columns", None)
         fitted = getattr(self, "feature_names_in_", None)
-        if columns is None or (fitted is not None and [*columns] == [*fitted]):
+        if columns is None or (
+            fitted is not None and np.asarray(columns, object).tolist() == fitted.tolist()
+        ):
             return
         try:
             # Pass an empty DataFrame with the same columns, because slicing a Dask DataFrame would
@@ -548,11 +624,13 @@ class WeightedClasses(Estimator):
 
     # The minimum number of classes that must have samples with a positive weight.
     _min_classes: ClassVar[int] = 2
+    _balanced_names: ClassVar[tuple[str, ...]] = ("balanced",)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         given = self.class_weight
-        if not (isinstance(given, dict | None) or (isinstance(given, str) and given == "balanced")):
+        is_balanced = isinstance(given, str) and given in self._balanced_names
+        if not (isinstance(given, dict | None) or is_balanced):
             raise wrong_argument(self, "class_weight", "a dict, 'balanced' or None")
 
     def _encode_target(self, summary: DataSummary) -> tuple[DataSummary, EncodeTarget]:
@@ -598,100 +676,3 @@ class WeightedClasses(Estimator):
         if not np.all(np.isfinite(factors) & (factors >= 0.0)):
             raise wrong_argument(self, "class_weight", "finite weights >= 0")
         return factors
-
-
-def train(
-    estimator: Estimator,
-    make_solver: Callable[[DataSummary], Solver[S]],
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
-) -> S:
-    """Run a solver on the data, and return its final state.
-
-    This also sets the fitted attributes that are listed in `Estimator`.
-
-    Parameters
-    ----------
-    estimator : Estimator
-        The estimator being fitted. It provides the runtime, callbacks and checkpoint location.
-    make_solver : callable
-        Creates the solver from a `DataSummary`, which includes the mean and variance of each
-        feature.
-    X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
-        Features of shape (n, p).
-    y, sample_weight : array-like, dask array or Series of shape (n,), optional
-
-    Raises
-    ------
-    DataError
-        If the data contains missing or infinite values. The message names the column.
-    ClusterError
-        If the cluster cannot run a fit.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from dask_dml.core import CONVERGED, Estimator, Query, RunParameters, Solver, State
-    >>> from dask_dml.core import train, with_parameters
-    >>> class SumOfSquares(Query):
-    ...     def __call__(self, block):
-    ...         return np.sum(block.X**2)
-    >>> class OneRound(Solver):
-    ...     def start(self):
-    ...         return State()
-    ...     def ask(self, state):
-    ...         return SumOfSquares()
-    ...     def tell(self, state, query, answer):
-    ...         return State(value=float(answer), n_iter=1, reason=CONVERGED)
-    >>> @with_parameters
-    ... class Model(RunParameters, Estimator):
-    ...     pass
-    >>> model = Model()
-    >>> train(model, lambda summary: OneRound(), [[1.0], [2.0], [3.0]]).value
-    14.0
-    >>> model.n_iter_
-    1
-    """
-    estimator._check_arguments()
-    with estimator._open_run(open_rows(X, y, sample_weight)) as opened:
-        query = DataSummaryQuery(estimator._target_kind, opened.source.feature_names)
-        summary = opened.summarise(query)
-        spec = opened.describe(type(estimator).__name__)
-        state: S
-        state, passes = opened.train(make_solver(summary.total), spec, summary)
-    estimator.n_iter_, estimator.n_passes_ = state.n_iter, passes
-    return state
-
-
-def ask(
-    estimator: Estimator,
-    query: Query[A],
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
-    steps: Sequence[Step] = (),
-) -> A:
-    """Evaluate a query on every block of the data, and return the sum of the results.
-
-    The query runs on the runtime of ``estimator``, which must be fitted. The ``steps`` are run on
-    every block first. See `train` for the accepted inputs.
-
-    Examples
-    --------
-    >>> from dask_dml.core import Query, ask
-    >>> from dask_dml.linear_model import LogisticRegression
-    >>> class ColumnTotals(Query):
-    ...     def __call__(self, block):
-    ...         return block.X.sum(axis=0)
-    >>> X, y = [[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1]
-    >>> model = LogisticRegression().fit(X, y)
-    >>> ask(model, ColumnTotals(), X, y).tolist()
-    [6.0]
-    """
-    rows = estimator._open_rows(X, y, sample_weight)
-    with estimator._open_run(rows, is_fit=False) as opened:
-        estimator._check_width(len(opened.source.feature_names))
-        for step in steps:
-            opened.executor.derive(step)
-        return opened.executor.ask(query).total

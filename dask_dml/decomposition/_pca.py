@@ -106,6 +106,11 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     _fitted: tuple[str, ...] = (
         "components", "explained_variance", "explained_variance_ratio", "singular_values",
     )  # fmt: skip
+    _shapes: ClassVar = dict.fromkeys(_fitted, ("k",)) | {
+        "components": ("kp",),
+        "mean": ("p",),
+        "var": ("p",),
+    }
     _fitted_numbers: tuple[str, ...] = ("n_iter", "n_passes")
     _is_centered: ClassVar[bool] = True
     _keeps_float32: ClassVar[bool] = True
@@ -276,7 +281,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 f"only the first {rank} components are meaningful: set n_components={rank}, "
                 "or use features that are not linearly dependent",
                 UserWarning,
-                stacklevel=3,
+                stacklevel=4,
             )
 
 

@@ -5,6 +5,6 @@ each block of data. A leaf's value is computed by `compute_leaf_value` in `_kern
 Gradients, baselines and link functions come from the losses in `dask_dml._loss`.
 """
 
-from dask_dml._utils.lazy_import import attach
+from dask_dml._utils.lazy_import import attach_stub
 
-__getattr__, __dir__, __all__ = attach(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
-from os import PathLike
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
-from sklearn.metrics import accuracy_score, r2_score
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
@@ -24,13 +23,20 @@ from dask_dml._data.columns.category_codes import (
     detect_categorical_features,
     get_table_meta,
 )
-from dask_dml._data.conversion import compute_columns
-from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.conversion import lazy_arrays, unwrap_array
+from dask_dml._data.dask_arrays import align_row_chunks, map_rows
+from dask_dml._data.dask_frames import (
+    as_predictions,
+    is_dask_frame,
+    map_frame,
+    map_paired_partitions,
+)
+from dask_dml._data.inputs import Rows, check_offset, open_rows
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss
+from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.param_validation import (
     BinCount,
     Count,
@@ -38,24 +44,39 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
-from dask_dml._utils.serialization import get_fields
+from dask_dml._utils.serialization import get_fields, require
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses, rollback_on_error
-from dask_dml.ensemble._binning import Binner, SampledRows, SampleRows, bin_source
-from dask_dml.ensemble._booster import EnsembleSolver, EnsembleState
+from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
+from dask_dml.ensemble._binning import (
+    BinnedSummaryQuery,
+    Binner,
+    SampledRows,
+    SampleRows,
+    bin_source,
+)
 from dask_dml.ensemble._grower import TreeParameters
-from dask_dml.ensemble._onnx import write_onnx
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
     compute_feature_importances,
     compute_shap_values,
 )
+from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics import accuracy_score, r2_score
 
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
+_OFFSET_COLUMN = "__offset__"
+
+
+class Training(NamedTuple):
+    """A finished run of the solver, and the binned data that it ran on."""
+
+    solver: EnsembleSolver
+    state: EnsembleState
+    source: Source
 
 
 @with_parameters
@@ -83,7 +104,8 @@ class TreeEstimator(RunParameters, Estimator):
         Monotonic constraint of each feature: 1 for increasing, -1 for decreasing and 0 for none. A
         dict maps feature names to constraints. Not supported for multiclass classification.
     warm_start : bool
-        Whether to keep the trees of the previous fit and only grow the additional ones.
+        Whether to keep the trees of the previous fit and only grow the additional ones. The bins
+        stay those of the first fit, so a warning names features whose new values lie outside them.
     random_state : int, RandomState or None
         Seed for all random sampling. None is the same as 0, so fits are deterministic by default.
 
@@ -108,6 +130,8 @@ class TreeEstimator(RunParameters, Estimator):
     _fitted_numbers = tuple[str, ...](("n_iter", "n_passes"))
     # The name of the constructor parameter that sets the number of iterations.
     _max_iter_name: ClassVar[str] = "max_iter"
+    _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
+    _has_offset = False  # whether the model was fitted with an offset
 
     def _get_loss(self) -> Loss:
         """Return the loss to minimise. In a classifier, `classes_` is set before this is called."""
@@ -136,8 +160,8 @@ class TreeEstimator(RunParameters, Estimator):
 
         A sample's SHAP values and `expected_value_` add up to its raw prediction. Raw predictions
         are log-odds for gradient boosting classifiers, vote fractions for random forest
-        classifiers, and logarithms for ``loss="poisson"`` and ``"gamma"``. With more than two
-        classes, the vote fractions must be divided by their sum to give probabilities.
+        classifiers, and logarithms for the Poisson, gamma and Tweedie losses. They do not
+        include an offset.
 
         Parameters
         ----------
@@ -161,26 +185,6 @@ class TreeEstimator(RunParameters, Estimator):
         shape = shape[:1] if shape[1] == 1 else shape
         return self._map_rows(partial(_explain, self._ensemble, shape), X, np.float64, shape)
 
-    def to_onnx(self, path: str | PathLike[str]) -> None:
-        """Export the model to an ONNX file, for prediction from other languages and runtimes.
-
-        The ONNX model has one input, ``X``: float64 of shape (n, p), with NaN for missing values.
-        For a categorical DataFrame column, pass each value's zero-based index in that column's list
-        of categories. These lists are stored in the file's metadata under ``categories``.
-        Regressors output ``predictions`` of shape (n,).
-        Classifiers output ``labels`` of shape (n,) and ``probabilities`` of shape (n, K).
-        Predictions and probabilities are float32, as ONNX requires.
-
-        Raises
-        ------
-        ModuleNotFoundError
-            If the onnx package is not installed.
-        """
-        check_is_fitted(self)
-        classes = getattr(self, "classes_", None)
-        names, category_names = self._column_names(), self._categories.names
-        write_onnx(path, self._ensemble, self._link, classes, names, category_names)
-
     def _state(self) -> dict[str, Any]:
         state = super()._state()
         trees = {name: getattr(self._ensemble.trees, name) for name in vars(Trees.none())}
@@ -191,6 +195,7 @@ class TreeEstimator(RunParameters, Estimator):
             "baseline": self._ensemble.baseline,
             "bins": get_fields(self._ensemble.binner),
             "trees": trees,
+            "has_offset": self._has_offset,
             "is_categorical": self.is_categorical_,
             "categories": {column: [*names] for column, names in self._categories.names.items()},
         }
@@ -200,36 +205,54 @@ class TreeEstimator(RunParameters, Estimator):
         trees = {
             name: state["trees"][name].astype(v.dtype) for name, v in vars(Trees.none()).items()
         }
-        self._ensemble = Ensemble(Binner(**state["bins"]), Trees(**trees), state["baseline"])
-        self.is_categorical_ = state["is_categorical"]
-        self._categories = FrameCategories(state["categories"])
+        binner = Binner(**state["bins"] | {"n_features": self.n_features_in_})
+        self._ensemble = Ensemble(binner, Trees(**trees), state["baseline"])
+        self._ensemble.check()
+        require(len(self._ensemble.baseline) == self._get_loss().n_outputs, "baseline")
+        self.is_categorical_, self._has_offset = (
+            state["is_categorical"],
+            bool(state.get("has_offset")),
+        )
+        self._categories, self._fitted_link = FrameCategories(state["categories"]), self._link
 
-    @rollback_on_error
-    def _grow(
-        self,
-        X: Any,
-        y: Any,
-        sample_weight: Any,
-        make_solver: Callable[[DataSummary, Ensemble, int, HelperThreads], EnsembleSolver],
-    ) -> tuple[EnsembleState, DataSummary]:
-        """Grow the trees, and set the fitted attributes that all ensembles share.
-
-        ``make_solver`` is called with four arguments: summary statistics of the data, the ensemble
-        to add trees to, a seed, and the thread pool that searches for splits.
-        """
-        self._check_arguments()
+    def _grow(self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]) -> Training:
+        """Grow the trees, and set the fitted attributes that all ensembles share."""
         with self._track_call() as call:
             call.begin("learning the columns")
-            return self._grow_trees(open_rows(X, y, sample_weight), make_solver)
+            seed = check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2)
+            table = get_table_meta(rows.X)
+            initial, raw = self._get_initial_ensemble(rows, table, int(seed))
+            self._has_offset, binned = rows.offset is not None, bin_source(raw, initial.binner)
+            with (
+                self._open_run(BlockedRows(table, blocks=binned)) as opened,
+                closing(HelperThreads()) as helpers,
+            ):
+                if not opened.executor.is_resident:
+                    gigabytes = sum(opened.source.block_nbytes) / 1e9
+                    raise IncompatibleError(
+                        f"{type(self).__name__} keeps all binned rows in memory, which takes "
+                        f"{gigabytes:.3g} GB and is more than is available: add workers or memory, "
+                        "or fit on a sample of the rows"
+                    )
+                summary = opened.summarise(
+                    BinnedSummaryQuery(self._target_kind, binned.feature_names)
+                )
+                setup = TrainingSetup(summary.total, initial, int(seed), helpers, opened.executor)
+                solver = make_solver(setup)
+                spec = opened.describe("trees", type(self._get_loss()).__name__)
+                # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
+                # converge. The estimator's own `tol` only controls early stopping.
+                spec = replace(spec, n_columns=initial.binner.n_features, tol=0.0)
+                state: EnsembleState
+                state, self.n_passes_ = opened.train(solver, spec, summary)
+        self.n_features_in_, self.n_iter_ = initial.binner.n_features, state.n_iter
+        self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
+        self._fitted_link = self._link
+        return Training(solver, state, binned)
 
-    def _grow_trees(
-        self,
-        rows: Rows,
-        make_solver: Callable[[DataSummary, Ensemble, int, HelperThreads], EnsembleSolver],
-    ) -> tuple[EnsembleState, DataSummary]:
+    def _get_initial_ensemble(self, rows: Rows, table: Any, seed: int) -> tuple[Ensemble, Source]:
+        """Return the ensemble to add trees to, and the data with codes for its categories."""
         initial = self._get_warm_start_ensemble()
-        seed = int(check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2))
-        table = get_table_meta(rows.X)
         if initial is None:
             self.is_categorical_ = detect_categorical_features(
                 rows.X, rows.names, self.categorical_features
@@ -237,33 +260,29 @@ class TreeEstimator(RunParameters, Estimator):
             self._categories = FrameCategories.learn(table, self.is_categorical_)
         else:
             self._check_names(table)
+            self._check_offset(rows.offset, "fit with warm_start=True")
         raw = replace(rows, X=self._categories.encode(rows.X)).source(self)
         if initial is None:
             initial = Ensemble(self._learn_bins(raw, seed), Trees.none(), np.empty(0))
-        n_columns = len(initial.binner.columns)
-        self._set_columns(Rows(table), n_columns)
-        self._check_width(len(raw.feature_names))
-        with self._open_run(BlockedRows(table, blocks=bin_source(raw, initial.binner))) as opened:
-            if not opened.executor.is_resident:
-                gigabytes = sum(opened.source.block_nbytes) / 1e9
-                raise IncompatibleError(
-                    f"{type(self).__name__} keeps all binned rows in memory, which takes "
-                    f"{gigabytes:.3g} GB and is more than is available: add workers or memory, or "
-                    "fit on a sample of the rows"
-                )
-            query = DataSummaryQuery(self._target_kind, opened.source.feature_names)
-            summary = opened.summarise(query)
-            with closing(HelperThreads()) as helpers:
-                solver = make_solver(summary.total, initial, seed, helpers)
-                spec = opened.describe("trees", type(solver.objective.loss).__name__)
-                # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
-                # converge. The estimator's own `tol` only controls early stopping.
-                spec = replace(spec, n_columns=n_columns, tol=0.0)
-                state: EnsembleState
-                state, self.n_passes_ = opened.train(solver, spec, summary)
-        self.n_features_in_, self.n_iter_ = n_columns, state.n_iter
-        self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
-        return state, summary.total
+            self._set_columns(Rows(table), initial.binner.n_features)
+        else:
+            self._check_width(len(raw.feature_names))
+            self._warn_of_new_values(table, initial.binner, self._learn_bins(raw, seed))
+        return initial, raw
+
+    def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
+        """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
+        columns = set(binner.find_new_values(fresh).tolist())
+        known, found = self._categories.names, FrameCategories.learn(table, self.is_categorical_)
+        columns |= {c for c, names in found.names.items() if not {*names} <= {*known.get(c, names)}}
+        if names := [self._column_names()[column] for column in sorted(columns)]:
+            warnings.warn(
+                f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
+                f"new trees cannot tell apart the new values of {names[:10]}: set "
+                "warm_start=False, and fit on the old and the new rows together",
+                UserWarning,
+                stacklevel=7,
+            )
 
     @property
     def _max_iter(self) -> int:
@@ -278,6 +297,12 @@ class TreeEstimator(RunParameters, Estimator):
                 f"{self._max_iter_name}={self._max_iter} must be larger than or equal to "
                 f"n_iter_={self.n_iter_} when warm_start==True"
             )
+        if self._link != self._fitted_link:
+            raise IncompatibleError(
+                f"{type(self).__name__}(warm_start=True) continues trees with the "
+                f"{self._fitted_link} link, but the new loss has the {self._link} link: keep the "
+                "loss, or set warm_start=False"
+            )
         return self._ensemble
 
     def _learn_bins(self, source: Source, seed: int) -> Binner:
@@ -291,12 +316,20 @@ class TreeEstimator(RunParameters, Estimator):
         query = SampleRows((sum(source.row_chunks),), categories, seed)
         sample: SampledRows
         if isinstance(source, ArraySource):
-            sample = query(Block(0, source.X))
+            sample = query(Block(0, source.X, None, source.sample_weight))
         else:
             with self._open_run(BlockedRows(None, blocks=source), is_fit=False) as opened:
                 query = replace(query, row_chunks=opened.source.row_chunks)
                 sample = opened.executor.ask(query).total
-        return Binner.learn(sample, categories, self.max_bins, source.feature_names)
+        limits = self._count_min_samples_leaf(sum(source.row_chunks)), self._equal_width_fraction
+        return Binner.learn(sample, categories, self.max_bins, source.feature_names, *limits)
+
+    def _count_min_samples_leaf(self, n_rows: int) -> int:
+        """Return `min_samples_leaf` as a number of samples."""
+        return int(self.min_samples_leaf)
+
+    def __sklearn_is_fitted__(self) -> bool:
+        return "n_features_in_" in vars(self)
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -313,7 +346,15 @@ class TreeEstimator(RunParameters, Estimator):
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
         if isinstance(X, Rows):
             return X  # The input has already been opened.
-        check_is_fitted(self)
+        if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
+            check_is_fitted(self)
+        if (encoded := self._categories.encode_few_rows(X)) is not None:
+            self._check_names(X)
+            return (
+                Rows(encoded)
+                if y is None and sample_weight is None
+                else open_rows(encoded, y, sample_weight)
+            )
         X = open_rows(X).X
         # One-hot columns must be collapsed into one column of category codes per feature before the
         # feature names can be compared with those seen during `fit`.
@@ -332,19 +373,20 @@ class TreeEstimator(RunParameters, Estimator):
             raise IncompatibleError(
                 "monotonic constraints are not supported for multiclass classification"
             )
-        if constraints[binner.is_category > 0].any():
+        if self.is_categorical_ is not None and given[self.is_categorical_].any():
             raise IncompatibleError("Categorical features cannot have monotonic constraints")
         return constraints
 
-    def _tree_parameters(self, binner: Binner, n_outputs: int, **others: Any) -> TreeParameters:
+    def _tree_parameters(self, setup: TrainingSetup, min_samples_split: int = 2) -> TreeParameters:
+        binner = setup.initial.binner
         return TreeParameters(
-            offsets=binner.offsets,
-            is_category=binner.is_category,
+            layout=binner.layout,
+            n_rows=setup.summary.n_rows,
+            monotonic_cst=self._get_monotonic_cst(binner, self._get_loss().n_outputs),
             max_leaf_nodes=math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes,
             max_depth=math.inf if self.max_depth is None else self.max_depth,
-            min_samples_leaf=self.min_samples_leaf,
-            monotonic_cst=self._get_monotonic_cst(binner, n_outputs),
-            **others,
+            min_samples_split=min_samples_split,
+            min_samples_leaf=self._count_min_samples_leaf(setup.summary.n_rows),
         )
 
     def predict(self, X: Any) -> Any:
@@ -381,16 +423,55 @@ class TreeEstimator(RunParameters, Estimator):
         float
             Accuracy for a classifier, and R2 for a regressor.
         """
+        return self._score(X, y, sample_weight, self.predict)
+
+    def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         open_rows(X).refuse_pinned(f"{type(self).__name__}.score")
-        arrays = compute_columns(y_true=y, y_pred=self.predict(Rows(X)), sample_weight=weight)
-        return float((accuracy_score if is_classifier(self) else r2_score)(**arrays))
+        metric = accuracy_score if is_classifier(self) else r2_score
+        return float(metric(y, predict(Rows(X)), sample_weight=weight))
+
+    def _check_offset(self, offset: Any, action: str) -> None:
+        if self._has_offset and offset is None:
+            raise IncompatibleError(
+                f"{type(self).__name__} was fitted with an offset, and needs one to {action}: pass "
+                "offset=, with zeros if you want none. A search passes it on only with "
+                "scikit-learn's metadata routing and set_score_request(offset=True)"
+            )
+        if offset is not None and (n_outputs := self._get_loss().n_outputs) > 1:
+            raise IncompatibleError(
+                f"offset is not supported for more than two classes, and y has {n_outputs}: "
+                "pass it as a feature instead"
+            )
 
     def _map_raw_predictions(
-        self, X: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
+        self,
+        X: Any,
+        function: Callable[[Array], Any],
+        dtype: Any,
+        width: int = 0,
+        offset: Any = None,
     ) -> Any:
         """Apply a function to the raw predictions for X, which have shape (n, K)."""
-        return self._map_rows(partial(_apply, function, self._ensemble), X, dtype, width)
+        self._check_offset(offset, "predict")
+        apply = partial(_apply, function, self._ensemble)
+        if offset is None:
+            return self._map_rows(apply, X, dtype, width)
+        rows, offset = self._open_rows(X), unwrap_array(offset, "offset")
+        self._check_width(
+            np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))[1]
+        )
+        if (joined := map_paired_partitions(_append_offset, rows.X, offset)) is not None:
+            # As a column of the frame, the offset stays with its rows, and so does the result.
+            columns = range(width) if width else None
+            return map_frame(partial(_apply_with_last_column, apply), joined, dtype, columns)
+        if not rows.is_lazy:
+            return apply(rows.features(self), offset)
+        if np.ndim(offset) != 1:
+            raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
+        features = rows.X if rows.dataset is None else rows.features(self)
+        lazy = align_row_chunks(**lazy_arrays(X=features, offset=offset))
+        return map_rows(apply, lazy["X"].rechunk({1: -1}), dtype, width, lazy["offset"])
 
 
 @with_parameters
@@ -455,17 +536,21 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
             raise DataError(f"y has values above {_MAX_TARGET:.2g}: rescale the target")
 
 
-def round_mantissa(values: Array) -> Array:
-    """Round to 32 significant bits, to make the values reproducible.
+def _apply(
+    function: Callable[[Array], Any], ensemble: Ensemble, X: Any, offset: Any = None
+) -> NDArray[Any]:
+    raw_predictions = ensemble.raw_predict(X)
+    if offset is not None:
+        raw_predictions += check_offset(offset, X.shape[0])[:, None]
+    return np.asarray(function(raw_predictions))
 
-    The lower bits hold rounding errors that vary with the block sizes and the CPU.
-    """
-    fractions, exponents = np.frexp(values)
-    return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
+
+def _append_offset(part: Any, offset: Any) -> Any:
+    return part.assign(**{_OFFSET_COLUMN: check_offset(offset, len(part))})
 
 
-def _apply(function: Callable[[Array], Any], ensemble: Ensemble, X: Any) -> NDArray[Any]:
-    return np.asarray(function(ensemble.raw_predict(X)))
+def _apply_with_last_column(apply: Callable[[Any, Any], Any], X: Any) -> Any:
+    return apply(X[:, :-1], as_dense(X[:, [-1]])[:, 0])
 
 
 def _predict_probabilities(loss: Loss, n_classes: int, raw_predictions: Array) -> Array:

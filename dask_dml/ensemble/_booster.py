@@ -1,10 +1,8 @@
-"""The training loop of all tree ensembles.
-
-Trees are grown in batches, and each request to the workers builds the histograms of many nodes.
-"""
+"""The training loop of gradient boosting. A batch of trees has one tree per output."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,222 +10,316 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.data_summary import EncodeTarget
-from dask_dml._engine.query import Block, Query, Step
-from dask_dml._engine.solver import Solver, State, check_convergence
-from dask_dml._utils.serialization import Encoded, decode
-from dask_dml._utils.threads import HelperThreads
+from dask_dml._engine.query import Block, Query
+from dask_dml._engine.solver import check_convergence
+from dask_dml._matrix.sampling import rank_rows
+from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import (
+from dask_dml.ensemble import _solver
+from dask_dml.ensemble._block_state import InitBlockState, StartTrees
+from dask_dml.ensemble._early_stopping import EarlyStopping
+from dask_dml.ensemble._gradients import (
+    BoostingObjective,
     BuildHistograms,
     BuildResidualHistograms,
-    InitBlockState,
     LossSums,
-    Objective,
-    StartTrees,
 )
-from dask_dml.ensemble._grower import GrownTree, HistogramPool, TreeGrower, TreeParameters
-from dask_dml.ensemble._kernels.histograms import HESSIANS
+from dask_dml.ensemble._grower import TreeGrower, TreeParameters
+from dask_dml.ensemble._kernels.histograms import (
+    HESSIANS,
+    GradientStats,
+    Integers,
+    choose_histogram_dtype,
+)
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
-from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch
-from dask_dml.ensemble._predictor import Trees
+from dask_dml.ensemble._kernels.splits import SplitSettings, find_best_splits
+from dask_dml.ensemble._leaf_quantiles import QuantileSearch
+from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
+from dask_dml.errors import IncompatibleError
 
-# The smallest split gain typically shrinks by this factor from one tree to the next.
-_GAIN_DECAY = 0.92
-
-
-@dataclass(frozen=True, kw_only=True)
-class EnsembleState(State):
-    """State of `EnsembleSolver`."""
-
-    trees: Trees
-    # Mean training loss and mean validation loss after each iteration.
-    curve: Array  # shape (n_iter + 1, 2)
-    baseline: Array  # raw prediction before the first tree, shape (K,)
-    # With a quantile loss, finding the baseline takes several passes. This is False until they end.
-    has_baseline: bool
-    # The fields below are only used while one batch of trees is being grown.
-    loss_sums: LossSums | None = None  # losses and gradient statistics at the start of the batch
-    growers: list[TreeGrower] | None = None  # one grower for each tree in the batch
-    # With a quantile loss, the ongoing search for the residual quantiles that will become the leaf
-    # values or the baseline.
-    search: QuantileSearch | None = None
+# Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
+# leaf limit is therefore finished early, once only this fraction of its splits could still change.
+_FINAL_SPLITS_FRACTION = 1 / 32
+# The search for splits runs on several threads. Each task handles about this many histogram bins.
+_TASK_BINS = 16_384
+# One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
+# is so small that a full Newton step would overshoot, and the following steps would diverge.
+_MAX_STEP = 2.0
+# The search for a baseline ends when the gradients cancel to this fraction of their total size.
+_BASELINE_TOL, _MAX_BASELINE_STEPS = 1e-6, 80
+_TINY = 1e-200
+# The memory for histograms is checked only if they take more than this.
+_SMALL_POOL_BYTES = 2**26
 
 
-@dataclass(eq=False)
-class EnsembleSolver(Solver[EnsembleState]):
-    """Grows the trees of an ensemble, one batch at a time.
+@dataclass(frozen=True)
+class BoostingSettings:
+    """The hyperparameters of boosting. Features are numbered as in the binned data."""
 
-    For boosting, a batch has one tree per output. For a forest, it may have several per output.
+    splits: SplitSettings
+    learning_rate: float
+    tree_feature_fraction: float  # fraction of the features that is sampled for each tree
+    node_feature_fraction: float  # fraction of those that is sampled at each node
+    # Sets of features that may interact within a branch; empty if there is no constraint.
+    interaction_groups: tuple[frozenset[int], ...]
+    is_baseline_exact: bool  # if not, the objective's baseline is only the start of a search
+
+
+class _BaselineSearch:
+    """Finds the constant that minimises a loss with one output, from its gradients alone.
+
+    This is Newton's method, made safe by bisection and by a limit on the step that doubles.
     """
 
-    objective: Objective
-    parameters: TreeParameters
-    encoder: EncodeTarget
-    init_step: InitBlockState
-    helpers: HelperThreads  # threads that search for splits
-    max_iter: int
-    # For a warm start, the trees and the loss curve of the previous fit. The baseline of that fit
-    # is in `objective.baseline`.
-    initial_trees: Trees
-    initial_curve: Array
-    patience: int = 0  # iterations without improvement before stopping early; 0 disables this
-    tol: float = 0.0
-    # The binned validation set `X_val`, held in this process. Its targets are already encoded, and
-    # each block already has its `TreeBlockState`.
-    validation_blocks: Sequence[Block] = ()
+    def __init__(self, max_step: float) -> None:
+        self._max_step, self._lower, self._upper, self._n_steps = max_step, -math.inf, math.inf, 0
 
-    def __post_init__(self) -> None:
-        n_trees = self.objective.n_parallel_trees * len(self.objective.baseline)
-        n_bins = int(self.parameters.offsets[-1])
-        self._pools = [HistogramPool(n_bins, self.helpers) for _ in range(n_trees)]
-        self._quantile = self.objective.loss.quantile
-        # The most recently finished trees. They are sent to the blocks of data, which add the leaf
-        # values to their raw predictions.
-        self._last: tuple[GrownTree, ...] = ()
+    def improve(self, baseline: float, stats: GradientStats) -> float:
+        """Return a better baseline, or the same one if the search has ended."""
+        slope, self._n_steps = stats.signed_gradient, self._n_steps + 1
+        if (
+            abs(slope) <= _BASELINE_TOL * stats.total_gradient
+            or self._n_steps > _MAX_BASELINE_STEPS
+        ):
+            return baseline
+        self._lower, self._upper = (self._lower, baseline) if slope > 0 else (baseline, self._upper)
+        step = min(abs(slope) / max(stats.total_hessian, _TINY), self._max_step)
+        better, self._max_step = baseline - math.copysign(step, slope), 2.0 * self._max_step
+        is_inside = self._lower <= better <= self._upper
+        return float(round_mantissa(better if is_inside else 0.5 * (self._lower + self._upper)))
+
+
+def round_mantissa(values: Any) -> Array:
+    """Round to 32 significant bits, to make the values reproducible.
+
+    The lower bits hold rounding errors that vary with the block sizes and the CPU.
+    """
+    fractions, exponents = np.frexp(values)
+    return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
+
+
+class BoostingSolver(EnsembleSolver):
+    """Grows boosted trees.
+
+    ``validation_blocks`` is the binned validation set ``X_val``, which is held in this process.
+    Each of those blocks already has its `BoostingBlockState`.
+    """
+
+    def __init__(
+        self,
+        setup: TrainingSetup,
+        parameters: TreeParameters,
+        init_step: InitBlockState,
+        max_iter: int,
+        objective: BoostingObjective,
+        settings: BoostingSettings,
+        stopping: EarlyStopping,
+        validation_blocks: Sequence[Block],
+    ) -> None:
+        super().__init__(setup, parameters, init_step, max_iter)
+        self._objective, self._settings, self.stopping = objective, settings, stopping
+        self._validation_blocks, self._quantile = validation_blocks, objective.loss.quantile
+        self._n_trees, self._n_bins = len(objective.baseline), int(parameters.layout.offsets[-1])
+        self._max_step = math.inf if objective.loss.link == "identity" else _MAX_STEP
+        is_unknown = not objective.loss.has_value  # so its raw predictions may be logarithms
+        self._baseline_search = _BaselineSearch(_MAX_STEP if is_unknown else self._max_step)
+        self._packed_dtype = self._dtype = choose_histogram_dtype(setup.summary.n_rows)
+        self._split_settings = settings.splits
+        self._scales: NDArray[Any] = np.empty(0)
+        # The histograms of the current trees' nodes. Their memory is reused for later trees.
+        self._pool: Integers = np.empty((0, 3, self._n_bins), self._dtype)
+        self._n_pooled = 0
+        # With a quantile loss, the ongoing search for the residual quantiles that will become the
+        # leaf values or the baseline.
+        self._search: QuantileSearch | None = None
+        self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
 
     def start(self) -> EnsembleState:
-        n_iter = len(self.initial_trees) // len(self.objective.baseline)
+        trees, baseline = self._initial.trees, self._objective.baseline
+        curve, n_iter = self.stopping.initial_curve, len(trees) // self._n_trees
         return EnsembleState(
-            trees=self.initial_trees,
-            curve=self.initial_curve[:n_iter],  # The last iteration's loss will be recomputed.
-            baseline=self.objective.baseline,
-            has_baseline=self._quantile is None or n_iter > 0,
-            n_iter=n_iter,
-            is_between=True,
+            trees=trees, baseline=baseline, sums=np.empty(0), curve=curve, n_iter=n_iter
         )
 
-    def restore(self, stored: Encoded) -> EnsembleState:
-        classes = {cls.__name__: cls for cls in (EnsembleState, Trees, LossSums)}
-        state: EnsembleState = decode(stored, classes.__getitem__)
-        # Checkpoints do not store gradients. With `loss_sums` cleared, the solver's next query is
-        # `StartTrees`, which recomputes them.
-        return replace(state, loss_sums=None)
+    def _get_objective(self, state: EnsembleState) -> BoostingObjective:
+        return self._objective._replace(baseline=state.baseline)
 
-    def steps(self, state: EnsembleState) -> list[Step]:
-        return [self.encoder, self.init_step]
-
-    def recall(self, state: EnsembleState) -> StartTrees:
-        n_parallel_trees = self._count_parallel_trees(state)
-        objective = self.objective._replace(
-            baseline=state.baseline, n_parallel_trees=n_parallel_trees
-        )
-        return StartTrees(objective, len(state.trees), state.trees, self._last)
-
-    def _count_parallel_trees(self, state: EnsembleState) -> int:
-        """Return the number of trees per output to grow in the next batch."""
-        n_iter = len(state.trees) // len(state.baseline)
-        return min(self.objective.n_parallel_trees, self.max_iter - n_iter)
-
-    def ask(self, state: EnsembleState) -> Query[Any]:
-        start = self.recall(state)
-        if state.loss_sums is None:
-            return start
-        growers = state.growers or self._make_growers(state, state.loss_sums)
-        query = BuildHistograms(
-            start,
-            tuple(grower.splits for grower in growers),
-            tuple(tuple(grower.nodes_to_build) for grower in growers),
-            state.loss_sums.scales,
-            self.parameters.offsets,
-            tuple(grower.n_known for grower in growers),
-        )
-        if state.search is None:
-            return query
-        arguments: dict[str, Any] = vars(query) | {
-            "nodes_to_build": (state.search.leaves,),
-            "offsets": OFFSETS,
-        }
-        return BuildResidualHistograms(**arguments, upper=state.search.upper)
-
-    def _make_growers(self, state: EnsembleState, loss_sums: LossSums) -> list[TreeGrower]:
-        """Create a grower for each tree of the next batch. No histograms have been built yet."""
-        gain, seed = _GAIN_DECAY * state.trees.last_min_gain, self.objective.seed + len(state.trees)
-        scales = loss_sums.scales
-        return [
-            TreeGrower(self.parameters, scale, seed + t, pool, gain)
-            for t, (scale, pool) in enumerate(zip(scales, self._pools, strict=False))
-        ]
+    def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
+        if self._search is None:
+            node_bytes = 3 * self._n_bins * self._dtype.itemsize
+            built = grower.pending[: max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)]
+        else:
+            built = self._search.leaves
+        nodes = np.empty((len(built), 2), np.int64)
+        nodes[:, 0], nodes[:, 1] = built, grower.table.nodes["tree"][built]
+        arguments = start, grower.splits, grower.n_known, nodes, self._scales, self._dtype
+        if self._search is None:
+            return BuildHistograms(*arguments)
+        return BuildResidualHistograms(*arguments, self._search.upper)
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
         if isinstance(result, LossSums):
-            for block in self.validation_blocks:
-                result += query(block)
-            return self._end_round(state, result)
-        if state.search is not None:
-            return self._narrow(state, state.search, result.sums[:, HESSIANS])
-        assert state.loss_sums is not None
-        growers = state.growers or self._make_growers(state, state.loss_sums)
-        boundaries = np.cumsum([len(grower.nodes_to_build) for grower in growers])[:-1]
-        for grower, histograms in zip(growers, np.split(result.sums, boundaries), strict=True):
-            if len(histograms):
-                grower.grow(histograms)
-        state = replace(state, growers=growers, is_between=True)
-        if not all(grower.is_complete for grower in growers):
-            return state
-        if self._quantile is not None:
-            return replace(state, search=QuantileSearch(self._quantile, growers[0].leaves))
-        return self._finish_trees(state, growers)
+            return self._start_trees(state, self._add_validation_set(query, result))
+        grower = self._grower
+        assert grower is not None
+        if self._search is not None:
+            self._search.narrow(result.sums[:, HESSIANS])
+            values = self._search.values
+            return state if values is None else self._use_quantiles(state, grower, values)
+        self._find_best_splits(grower, result.sums)
+        smaller = grower.split(len(result.sums))
+        grower.pending = np.concatenate([grower.pending, smaller])
+        if not len(grower.pending):
+            if self._quantile is None:
+                return self._finish_trees(state, grower)
+            self._search = QuantileSearch(self._quantile, grower.leaves)
+        return state if state.is_between else replace(state, is_between=True)
 
-    def _narrow(
-        self, state: EnsembleState, search: QuantileSearch, weight: NDArray[np.int64]
-    ) -> EnsembleState:
-        """Pass a histogram of the residuals to the search for their quantiles.
+    def _add_validation_set(self, query: Query[LossSums], sums: LossSums) -> LossSums:
+        for block in self._validation_blocks:
+            sums += replace(query(block), magnitudes=sums.magnitudes[:0])
+        return sums
 
-        Once the search is complete, its result sets the leaf values or corrects the baseline.
-        """
-        search.narrow(weight)
-        values = search.values
-        if values is None:
-            return state
-        state = replace(state, search=None)
-        if state.growers is not None:
-            state.growers[0].set_leaf_values(values)
-            return self._finish_trees(state, state.growers)
-        # The search has limited precision, so we keep correcting the baseline until the quantile of
-        # the residuals is zero.
-        is_last = not 0.0 < abs(values[0]) < np.inf
-        baseline = state.baseline + (0.0 if is_last else values)
-        return replace(state, baseline=baseline, has_baseline=is_last, loss_sums=None)
-
-    def _finish_trees(self, state: EnsembleState, growers: Sequence[TreeGrower]) -> EnsembleState:
-        trees, last = state.trees, list[GrownTree]()
-        for t, grower in enumerate(growers):
-            tree, grown = grower.finish(t % len(state.baseline))
-            trees += tree
-            last.append(grown)
-        self._last = tuple(last)
-        return replace(state, trees=trees, growers=None, loss_sums=None, is_between=True)
-
-    def _end_round(self, state: EnsembleState, loss_sums: LossSums) -> EnsembleState:
-        """Record the losses after the latest trees, and decide whether to stop."""
-        if not state.has_baseline:
-            assert self._quantile is not None
-            return replace(state, loss_sums=loss_sums, search=QuantileSearch(self._quantile, (0,)))
-        n_iter = len(state.trees) // len(state.baseline)
-        # After resuming from a checkpoint, the recomputed losses replace the last row of `curve`.
-        is_new, is_known = n_iter > state.n_iter, n_iter == state.n_iter and state.value < np.inf
-        curve = np.vstack([state.curve[:-1] if is_known else state.curve, loss_sums.means])
-        progress = np.inf
-        if self.patience and len(curve) > self.patience:
-            has_validation = loss_sums.weight[VALIDATION] > 0.0
-            monitored = curve[:, VALIDATION if has_validation else TRAINING]
-            progress = float(monitored[-self.patience - 1] - monitored[-self.patience :].min())
+    def _start_trees(self, state: EnsembleState, sums: LossSums) -> EnsembleState:
+        """Record the losses after the latest trees, decide whether to stop, and start the next."""
+        self._scales, self._dtype = sums.choose_scales(self._packed_dtype)
+        if not self._objective.loss.has_value and sums.stats[0].total_hessian <= 0.0:
+            raise IncompatibleError(
+                "loss returned a hessian of 0 for every sample, so no tree can be grown: for a "
+                "loss without curvature, return a constant such as 1"
+            )
+        self._has_baseline |= len(state.trees) > 0  # The fit may have resumed from a checkpoint.
+        if not self._has_baseline and self._quantile is None:
+            baseline = self._baseline_search.improve(float(state.baseline[0]), sums.stats[0])
+            if baseline != state.baseline[0]:
+                return replace(state, baseline=np.array([baseline]), is_between=True)
+            self._has_baseline = True
+        if self._objective.loss.has_relative_hessian:
+            mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
+            min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
+            self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
+        max_value, self._n_pooled = self._max_step / self._settings.learning_rate, 0
+        self._grower = self._make_grower(
+            state.trees, self._n_trees, _FINAL_SPLITS_FRACTION, 1, max_value
+        )
+        if not self._has_baseline and self._quantile is not None:
+            self._search = QuantileSearch(self._quantile, self._grower.pending)
+            return replace(state, is_between=True)
+        n_iter = len(state.trees) // self._n_trees
+        # After a warm start or resuming from a checkpoint, the last row of `curve` is recomputed.
+        row = self.stopping.evaluate(sums.means, sums.scores, state.trees, state.baseline)
+        curve = np.vstack([state.curve[:n_iter], row])
+        if n_iter > state.n_iter:
+            self.stopping.log(curve, self._max_iter)
+        progress = self.stopping.measure_progress(curve)
         return replace(
             state,
+            sums=sums.gradient_stats,
             curve=curve,
-            loss_sums=loss_sums,
-            value=float(curve[-1, TRAINING]),
-            validation_loss=float(curve[-1, VALIDATION]),
+            value=float(row[TRAINING]),
+            validation_loss=float(row[VALIDATION]),
             n_iter=n_iter,
-            reason=check_convergence(progress, self.tol, n_iter, self.max_iter),
-            is_between=not is_new,
+            reason=check_convergence(progress, self.stopping.tol, n_iter, self._max_iter),
+            is_between=n_iter == state.n_iter,
         )
 
+    def _use_quantiles(
+        self, state: EnsembleState, grower: TreeGrower, quantiles: Array
+    ) -> EnsembleState:
+        """Set the leaf values to the quantiles of their residuals, or correct the baseline."""
+        self._search = None
+        if self._has_baseline:
+            grower.set_leaf_values(quantiles)
+            return self._finish_trees(state, grower)
+        # The search has limited precision, so we keep correcting the baseline until the quantile of
+        # the residuals is zero.
+        self._grower, self._has_baseline = None, quantiles[0] == 0.0 or math.isinf(quantiles[0])
+        return replace(state, baseline=state.baseline + (0.0 if self._has_baseline else quantiles))
+
+    def _finish_trees(self, state: EnsembleState, grower: TreeGrower) -> EnsembleState:
+        outputs = np.arange(self._n_trees, dtype=np.int64)
+        return self._add_batch(state, *grower.finish(outputs, self._settings.learning_rate))
+
+    def _find_best_splits(self, grower: TreeGrower, histograms: Integers) -> None:
+        """Examine the pending nodes whose histograms have arrived, and their siblings."""
+        n_built = len(histograms)
+        built, n_per_task = grower.pending[:n_built], max(_TASK_BINS // self._n_bins, 1)
+        first_slot, first_child = self._reserve_histograms(n_built), grower.reserve(4 * n_built)
+        is_allowed = self._select_features(grower, built)
+
+        def search(first: int) -> None:
+            stop = first + n_per_task
+            find_best_splits(
+                histograms[first:stop],
+                built[first:stop],
+                first_slot + first,
+                first_child + 4 * first,
+                self._pool,
+                grower.table,
+                self._features,
+                self._split_settings,
+                self._scales,
+                is_allowed[2 * first : 2 * stop],
+            )
+
+        self._helpers.run(search, range(0, n_built, n_per_task))
+
+    def _reserve_histograms(self, n: int) -> int:
+        """Make room for ``n`` more histograms in the pool, and return the index of the first."""
+        first, pool = self._n_pooled, self._pool
+        self._n_pooled += n
+        if self._n_pooled > len(pool) or pool.dtype != self._dtype:
+            shape = self._n_pooled * 3 // 2 + 8, 3, self._n_bins
+            wanted_bytes = self._dtype.itemsize * math.prod(shape)
+            if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > free_memory_bytes():
+                raise IncompatibleError(
+                    f"the trees need {wanted_bytes / 1e9:.3g} GB for their histograms, which "
+                    "exceeds the free memory: lower max_leaf_nodes or max_bins, or use fewer "
+                    "features"
+                )
+            self._pool = np.empty(shape, self._dtype)
+            self._pool[:first] = pool[:first]
+        return first
+
+    def _select_features(self, grower: TreeGrower, built: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return which features each built node and its sibling may split on, shape (2 m, p).
+
+        The result has no rows if there is no restriction.
+        """
+        settings, nodes = self._settings, grower.table.nodes
+        n_columns, groups = len(self._features.is_category), settings.interaction_groups
+        if not groups and min(settings.tree_feature_fraction, settings.node_feature_fraction) == 1:
+            return np.empty((0, n_columns), np.bool_)
+        node_ids = np.column_stack([built, built ^ 1]).ravel()
+        is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
+        tree_seeds = ~nodes["path"][nodes["tree"][node_ids]]
+        is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
+        for node_id, mask in zip(node_ids if groups else (), is_allowed, strict=False):
+            used = set[int]()
+            while nodes["depth"][node_id] > 0:
+                node_id = nodes["parent"][node_id]
+                used.add(int(nodes["column"][node_id]))
+            reachable = frozenset[int]().union(*(group for group in groups if used <= group))
+            mask &= np.bincount([*reachable], minlength=n_columns) > 0
+        return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
+
     def describe_difference(self, state: EnsembleState, result: LossSums) -> str:
-        for block in self.validation_blocks:
-            result += self.recall(state)(block)
-        if np.array_equal(result.means, state.curve[-1], equal_nan=True):
-            return ""
-        loss = float(result.means[TRAINING])
-        return f"the loss of its trees is {state.value!r} there and {loss!r} here"
+        sums = self._add_validation_set(self.recall(state), result)
+        if not np.array_equal(sums.means, state.curve[-1, :2], equal_nan=True):
+            loss = float(sums.means[TRAINING])
+            return f"the loss of its trees is {state.value!r} there and {loss!r} here"
+        is_same = np.array_equal(sums.gradient_stats, state.sums)
+        return "" if is_same else "the loss function gives other gradients there than here"
+
+
+def _sample_features(
+    is_allowed: NDArray[np.bool_], seeds: NDArray[np.uint64], fraction: float
+) -> NDArray[np.bool_]:
+    """Keep a random ``fraction`` of the allowed features in each row, given a seed for each."""
+    if fraction == 1.0:
+        return is_allowed
+    n_kept = np.maximum(np.ceil(fraction * is_allowed.sum(axis=1) - 1e-9).astype(np.intp), 1)
+    ranks = rank_rows(seeds[:, None] + np.arange(is_allowed.shape[1]).astype(np.uint64))
+    ranks[~is_allowed] = 2**64 - 1
+    limits = np.sort(ranks, axis=1)[np.arange(len(ranks)), n_kept - 1]
+    return np.asarray(is_allowed & (ranks <= limits[:, None]))

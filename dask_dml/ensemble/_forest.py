@@ -3,96 +3,62 @@
 from __future__ import annotations
 
 import math
+import warnings
+from collections.abc import Callable
 from dataclasses import field, replace
+from functools import partial
 from numbers import Integral, Real
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
+import dask
+import dask.array as da
 import numpy as np
-from numpy.typing import NDArray
-from scipy.special import pdtrc
 from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._data.block_source import ArraySource, DaskSource
+from dask_dml._data.compute import sent_once_if_large
+from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._loss.kernels import make_loss_evaluator
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
     Count,
     Fraction,
+    NotNegative,
     Zero,
     no_effect,
     with_parameters,
     wrong_argument,
 )
-from dask_dml._utils.threads import HelperThreads
-from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor, round_mantissa
-from dask_dml.ensemble._block_state import InitBlockState, LossSums, Objective, TreeBlockState
-from dask_dml.ensemble._booster import EnsembleSolver
-from dask_dml.ensemble._grower import GrownTree
-from dask_dml.ensemble._kernels.histograms import OUT_OF_BAG
-from dask_dml.ensemble._kernels.scores import TRAINING
-from dask_dml.ensemble._predictor import Ensemble, Trees
-from dask_dml.errors import IncompatibleError
+from dask_dml._utils.typing import Array
+from dask_dml.core._estimator import rollback_on_error
+from dask_dml.ensemble._bagging import (
+    FindTargetRange,
+    ForestBlockState,
+    ForestObjective,
+    ForestSolver,
+    OutOfBagSums,
+    TargetRange,
+    predict_out_of_bag,
+)
+from dask_dml.ensemble._base import Training, TreeClassifier, TreeEstimator, TreeRegressor
+from dask_dml.ensemble._block_state import InitBlockState
+from dask_dml.ensemble._booster import round_mantissa
+from dask_dml.ensemble._kernels.impurity import ImpuritySettings
+from dask_dml.ensemble._kernels.sparse_histograms import CellFormat
+from dask_dml.ensemble._solver import TrainingSetup
+from dask_dml.errors import DataError, IncompatibleError
 
-# A sample appears at most this many times in one tree's bootstrap sample. This cap affects about 1
-# in 100,000 samples.
-_MAX_DRAWS = 7
-# - `_GROWING_BYTES`: memory budget for all the trees that are grown at the same time.
-# - `_TREE_ROW_BYTES`: bytes that one tree needs per sample.
-# - `_LEAF_BIN_BYTES`: bytes that one leaf needs per histogram bin.
-_GROWING_BYTES, _TREE_ROW_BYTES, _LEAF_BIN_BYTES = 256e6, 12, 48
-_CLASS_BASELINE = 0.5  # A classifier's trees predict the difference of a class fraction from this.
 _FUNCTIONS = {"sqrt": math.sqrt, "log2": math.log2}
-
-
-class ForestBlockState(TreeBlockState):
-    """A block's training state for a random forest.
-
-    Every tree is fitted to the target minus a constant baseline. For classification, the target is
-    a 0/1 indicator of one class. The raw predictions are out-of-bag: for each sample, they sum only
-    the trees that were not trained on it.
-    """
-
-    _updated_groups = slice(OUT_OF_BAG, OUT_OF_BAG + 1)
-    _pickled = (*TreeBlockState._pickled, "_n_votes")
-
-    def _reset_raw_predictions(self) -> None:
-        self._raw_predictions = np.zeros((len(self._baseline), len(self._is_validation)))
-        self._n_votes = np.zeros(len(self._is_validation), np.int32)
-
-    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: Objective) -> None:
-        n_outputs, one = len(self._raw_predictions), objective._replace(n_parallel_trees=1)
-        for start in range(first, len(trees), n_outputs):
-            votes = np.zeros_like(self._raw_predictions)
-            batch = trees.take(start, start + n_outputs)
-            batch.add_predictions(bins, objective.n_narrow, votes)
-            is_out_of_bag = self._draw(one, start)[0] == 0
-            self._raw_predictions += votes * is_out_of_bag
-            self._n_votes += is_out_of_bag
-
-    def _add_leaves(self, t: int, tree: GrownTree) -> None:
-        super()._add_leaves(t, tree)
-        if t % len(self._raw_predictions) == 0:
-            start, stop = self._spans[t][0, OUT_OF_BAG]  # Node 0 is the root.
-            self._n_votes[self._sample_indices[t, start:stop]] += 1
-
-    def _compute_gradients(self, objective: Objective, draws: NDArray[np.uint8]) -> LossSums:
-        """Compute the gradients at the baseline, and the loss of the out-of-bag predictions."""
-        target: NDArray[Any] = self._encoded.target
-        weight = self._encoded.weight
-        baseline, has_votes = objective.baseline[:, None], self._n_votes > 0
-        oob_predictions = baseline + self._raw_predictions / np.maximum(self._n_votes, 1)
-        if target.dtype == np.int32:  # For classification, we report the zero-one loss.
-            loss = objective.loss.inverse_link(oob_predictions.T).argmax(axis=1) != target
-        else:
-            loss = np.square(oob_predictions[0] - target)
-        w = np.ones(len(target)) if weight is None else weight
-        sums = LossSums.zeros(len(self._gradient_buffer))
-        sums.loss[TRAINING], sums.weight[TRAINING] = (loss * w)[has_votes].sum(), w[has_votes].sum()
-        at_baseline = np.broadcast_to(baseline, oob_predictions.shape).T
-        terms = make_loss_evaluator(objective.loss)(at_baseline, target, 2)
-        self._store_gradients(terms, w, draws, 0, sums)
-        return sums
+# Sums of weights and of targets are integers. Their expected totals stay below this, which leaves
+# room for a bootstrap sample that is larger than expected.
+_MAX_TOTAL = 2.0**56
+# We warn if a bootstrap sample has fewer distinct samples than the square root of its size, by more
+# than this margin.
+_FEW_SAMPLES = 5
+_MAX_SPREAD = float(np.finfo(np.float32).max)
+_SAME_LOSS = 1e-6  # the relative difference that rounding can cause
 
 
 @with_parameters
@@ -102,50 +68,67 @@ class BaseForest(TreeEstimator):
     Parameters
     ----------
     n_estimators : int
-        Number of trees. With more than two classes, this many trees are grown for each class.
+        Number of trees.
     max_leaf_nodes : int or None
         Maximum number of leaves per tree. The leaves with the highest gain are split first. Unlike
-        scikit-learn, this estimator has a limit by default, because a histogram is kept in this
-        process for every leaf that may still be split. On datasets of 10,000 samples, the limit
-        made little difference to accuracy. On much larger datasets, a higher limit may help.
-    min_samples_split : int
-        Minimum number of samples required to split a node.
+        scikit-learn, this estimator has a limit by default, which bounds the size of the model and
+        the network traffic on large datasets. A higher limit helps if the target has little noise.
+    min_samples_split : int or float
+        Minimum number or fraction of the samples that is required to split a node.
+    min_samples_leaf : int or float
+        Minimum number or fraction of the samples per leaf.
     min_weight_fraction_leaf : float
         Minimum fraction of the total sample weight per leaf.
-    min_impurity_decrease, ccp_alpha : 0.0
+    min_impurity_decrease : float
+        Minimum decrease in the impurity, times the node's fraction of the total weight.
+    ccp_alpha : 0.0
         Only 0.0 is supported. Use `max_leaf_nodes` to limit the size of the trees.
     max_features : "sqrt", "log2", int, float or None
         Number or fraction of the features that is sampled for each split. None uses all features.
+        If all of those are constant in a node, more are sampled.
     bootstrap : bool
-        Whether each tree is grown on a bootstrap sample instead of the whole dataset.
+        Whether each tree is grown on a bootstrap sample instead of the whole dataset. Samples are
+        drawn with a probability that is proportional to their weight.
     max_samples : int, float or None
-        Expected size of each bootstrap sample, as a number or as a fraction of the samples. None
-        means the size of the training set.
+        Expected size of each bootstrap sample, as a number or as a fraction of the total sample
+        weight. None means the size of the training set.
+    oob_score : bool or callable
+        Whether to keep the out-of-bag predictions. A function ``metric(y, y_pred)`` is also used
+        for `oob_score_`, and loads those predictions into memory.
 
     Attributes
     ----------
     oob_score_ : float
         Out-of-bag accuracy or R2, where each training sample is predicted only by the trees that
-        did not see it. It is cheap and therefore always computed. It is NaN if ``bootstrap`` is
-        False.
+        did not see it. It is not weighted. It is cheap and therefore always computed, and is NaN if
+        ``bootstrap`` is False.
+
+    References
+    ----------
+    Breiman 2001, "Random forests".
     """
 
     n_estimators: Count = field(default=100, kw_only=False)
-    max_leaf_nodes: Count | None = 1000
-    min_samples_split: Count = 2
-    min_samples_leaf: Count = 1
+    max_leaf_nodes: Count | None = 4096
+    min_samples_split: Any = 2
+    min_samples_leaf: Any = 1
     min_weight_fraction_leaf: Fraction = 0.0
-    min_impurity_decrease: Zero = 0.0
+    min_impurity_decrease: NotNegative = 0.0
     ccp_alpha: Zero = 0.0
     max_features: Any = 1.0
     bootstrap: bool = True
     max_samples: Any = None
-    oob_score: bool = no_effect(False)
+    oob_score: Any = no_effect(False)
     n_jobs: Any = no_effect(None)
 
     _fitted_numbers = ("n_iter", "n_passes", "oob_score")
     _max_iter_name = "n_estimators"
+    _equal_width_fraction = 0.4  # Deep trees would otherwise lump the largest values together.
+    _oob_name: ClassVar[str]  # the attribute that holds the out-of-bag predictions
+    _oob_loss = math.nan  # the out-of-bag loss of the last fit
+    _target_range = TargetRange(-math.inf, math.inf)
 
+    @rollback_on_error
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Fit the forest.
 
@@ -165,71 +148,214 @@ class BaseForest(TreeEstimator):
         DataError
             If the target has missing values.
         """
-        state, summary = self._grow(X, y, sample_weight, self._make_solver)
+        self._check_arguments()
+        if self._get_warm_start_ensemble() is not None and self.n_iter_ == self.n_estimators:
+            warnings.warn(
+                "Warm-start fitting without increasing n_estimators does not fit new trees. Raise "
+                "n_estimators, or set warm_start=False",
+                UserWarning,
+                stacklevel=4,
+            )
+        training = self._grow(open_rows(X, y, sample_weight), self._make_solver)
         # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
         # trees turns that sum into an average.
-        trees = replace(state.trees, values=state.trees.values / self.n_estimators)
+        trees = training.state.trees
+        trees = replace(trees, values=trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
-        # `state.value` is the out-of-bag mean squared error or error rate. Dividing the former by
-        # the variance gives R2. Accuracy needs no such division, so a classifier divides by 1.
-        variance = 1.0 if is_classifier(self) else float(summary.target_moments.variance)
-        self.oob_score_ = 1.0 - state.value / (variance if variance > 0.0 else 1.0)
+        self._check_warm_start_rows(training)
+        sums = OutOfBagSums(*training.state.sums.tolist())
+        self.oob_score_ = 1.0 - sums.mean_loss if is_classifier(self) else sums.r2
+        self._oob_loss = sums.mean_loss
+        if self._oob_name in vars(self):
+            delattr(self, self._oob_name)
+        if self.oob_score:
+            self._keep_out_of_bag_predictions(training)
+        self._check_bootstrap(training)
         return self
 
-    def _make_solver(
-        self, summary: DataSummary, initial: Ensemble, seed: int, helpers: HelperThreads
-    ) -> EnsembleSolver:
+    def _make_solver(self, setup: TrainingSetup) -> ForestSolver:
+        summary, initial = setup.summary, setup.initial
         encoder, mean = self._encode(summary)
-        loss = self._get_loss()
-        baseline, pure_value = round_mantissa(loss.best_constant(mean)), math.inf
-        if is_classifier(self):
-            baseline, pure_value = np.full(loss.n_outputs, _CLASS_BASELINE), _CLASS_BASELINE
-        binner, trees = initial.binner, initial.trees
-        if len(trees):
-            baseline = initial.baseline
-            trees = replace(trees, values=trees.values * self.n_iter_)
-        n_rows, n_columns = summary.n_rows, len(binner.columns)
-        n_leaves = min(self.max_leaf_nodes or math.inf, n_rows // self.min_samples_leaf + 1)
-        leaf_bytes = _LEAF_BIN_BYTES * int(binner.offsets[-1])
-        tree_bytes = _TREE_ROW_BYTES * n_rows + leaf_bytes * n_leaves
-        n_parallel_trees = int(_GROWING_BYTES / (tree_bytes * len(baseline)))
-        n_parallel_trees = min(max(n_parallel_trees, 1), self.n_estimators)
-        # In a large bootstrap sample, the number of times a row is drawn is Poisson distributed.
-        fraction = self._resolve_count("max_samples", n_rows) / n_rows
-        draws = pdtrc(np.arange(_MAX_DRAWS), fraction) if self.bootstrap else np.ones(1)
-        draw_fractions = np.asarray(draws, np.float64)
-        parameters = self._tree_parameters(
-            binner,
-            len(baseline),
-            min_hessian_to_split=self.min_weight_fraction_leaf * summary.weight,
-            feature_fraction=self._resolve_count("max_features", n_columns) / n_columns,
-            min_samples_split=self.min_samples_split,
-            pure_value=pure_value,
+        n_outputs, binner = self._get_loss().n_outputs, initial.binner
+        if len(initial.trees):
+            summed = replace(initial.trees, values=initial.trees.values * self.n_iter_)
+            setup = setup._replace(initial=replace(initial, trees=summed))
+        factors = encoder.class_weight
+        weight = summary.weight if factors is None else float(summary.class_weight @ factors)
+        weight, n_rows = float(round_mantissa(weight)), summary.n_rows
+        # The total weight that each tree is trained on, and the weight of one unit of its integers.
+        total, weight_unit = float(self._count_bootstrap_samples(n_rows, weight)), 1.0
+        if not self.bootstrap:
+            total, weight_unit = weight, _choose_unit(weight)
+        target_range, n_classes = TargetRange(0.0, 0.0), max(len(summary.classes), 2)
+        if not is_classifier(self):
+            target_range, n_classes = setup.executor.ask(FindTargetRange()).total, 0
+            is_warm = len(initial.trees) > 0
+            self._target_range = self._target_range + target_range if is_warm else target_range
+        spread = target_range.highest - target_range.lowest
+        if not spread < _MAX_SPREAD:
+            raise DataError(
+                "y or sample_weight has values that are too large to compute with: rescale them"
+            )
+        parameters = self._tree_parameters(setup, self._count_samples("min_samples_split", n_rows))
+        settings = ImpuritySettings(
+            n_classes=n_classes,
+            is_logarithmic=getattr(self, "criterion", "") in ("entropy", "log_loss", "poisson"),
+            min_samples_split=float(parameters.min_samples_split),
+            min_samples_leaf=float(parameters.min_samples_leaf),
+            min_weight_leaf=self.min_weight_fraction_leaf * total,
+            min_gain=self.min_impurity_decrease * total,
+            weight_unit=weight_unit,
+            target_unit=_choose_unit(spread * total),
+            origin=target_range.lowest,
+            has_rounded_weights=not self.bootstrap,
         )
-        return EnsembleSolver(
-            Objective(loss, baseline, binner.n_narrow, draw_fractions, seed, n_parallel_trees),
-            parameters,
-            encoder,
-            InitBlockState(ForestBlockState, summary.row_chunks, 0.0, seed),
-            helpers,
-            self._max_iter,
-            trees,
-            np.empty((0, 2)),
+        cell_format = CellFormat(max(n_classes - 1, 0).bit_length(), n_rows.bit_length())
+        rate = total / weight if self.bootstrap else 0.0
+        objective = ForestObjective(np.zeros(n_outputs), 0, setup.seed, rate, settings, cell_format)
+        init_step = InitBlockState(ForestBlockState, encoder, binner.layout, summary.row_chunks)
+        # Constant features have been left out, so we draw the same fraction of the others.
+        fraction = self._count_features(binner.n_features) / binner.n_features
+        n_features = math.ceil(fraction * len(binner.columns) - 1e-9)
+        prior = round_mantissa(mean[-n_outputs:])
+        return ForestSolver(
+            setup, parameters, init_step, self._max_iter, objective, n_features, prior
         )
+
+    def _keep_out_of_bag_predictions(self, training: Training) -> None:
+        """Set the attribute with the out-of-bag predictions, which is lazy for lazy data."""
+        solver, state, source = training
+        query, width = replace(solver.recall(state), last=None), len(state.baseline)
+        if isinstance(source, ArraySource):
+            data = source.X, source.y, source.sample_weight
+            raw: Any = predict_out_of_bag(solver.init_step, query, 0, *data)
+        else:
+            assert isinstance(source, DaskSource)
+            (bins,), chunks = source.parts, source.y.chunks[0]
+            step = replace(solver.init_step, row_chunks=chunks)
+            predict = sent_once_if_large(partial(predict_out_of_bag, step, query))
+            numbers, weight = da.arange(len(chunks), chunks=1), source.sample_weight
+            raw = da.blockwise(
+                *(_predict_block, "ik", predict, None, numbers, "i", bins, "ij", source.y, "i"),
+                *(weight, None if weight is None else "i"),
+                new_axes={"k": width},
+                adjust_chunks={"i": chunks},
+                align_arrays=False,
+                meta=np.empty((0, 0)),
+            )
+        n_classes = len(getattr(self, "classes_", ()))
+        convert = self._probabilities()[0] if n_classes else self._prediction()[0]
+        predictions = map_rows(convert, raw, np.float64, n_classes)
+        setattr(self, self._oob_name, predictions)
+        if isinstance(raw, np.ndarray) and np.isnan(raw).any():
+            warnings.warn(
+                "Some inputs do not have OOB scores, because every tree was trained on them, so "
+                f"{self._oob_name} has NaN for them: raise n_estimators",
+                UserWarning,
+                stacklevel=5,
+            )
+        if callable(self.oob_score):
+            y, predicted = dask.compute(source.y, predictions)
+            has_votes = ~np.isnan(predicted.reshape(len(y), -1)[:, 0])
+            predicted = self.classes_[predicted.argmax(axis=1)] if n_classes else predicted
+            self.oob_score_ = float(self.oob_score(y[has_votes], predicted[has_votes]))
+
+    def _check_warm_start_rows(self, training: Training) -> None:
+        """Warn if the earlier trees had other rows, which shows in their out-of-bag loss."""
+        assert isinstance(training.solver, ForestSolver)
+        sums = training.solver.initial_sums
+        if not (self.warm_start and self.oob_score) or sums is None:
+            return
+        if abs(sums.mean_loss - self._oob_loss) > _SAME_LOSS * self._oob_loss:
+            warnings.warn(
+                f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
+                "order, so the out-of-bag results may include rows that the earlier trees were "
+                "trained on: evaluate on a test set, or set warm_start=False",
+                UserWarning,
+                stacklevel=5,
+            )
+
+    def _check_bootstrap(self, training: Training) -> None:
+        """Warn if a few samples have so much weight that the others are hardly ever drawn."""
+        trees, n_rows = training.state.trees, sum(training.source.row_chunks)
+        n_drawn = float(trees.weights[trees.roots[-1, 0]])
+        has_weights = getattr(training.source, "sample_weight", None) is not None
+        if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):
+            return
+        n_expected = n_rows * min(self.max_samples or 1.0, 1.0)
+        if n_drawn < math.sqrt(n_expected) - _FEW_SAMPLES:
+            warnings.warn(
+                f"a bootstrap sample has only {n_drawn:.0f} distinct samples out of {n_rows:,}, "
+                "because sample_weight is so uneven, or max_samples is a fraction of a small total "
+                "weight: limit the weights, give max_samples as a number, or set bootstrap=False",
+                UserWarning,
+                stacklevel=5,
+            )
+
+    def apply(self, X: Any) -> Any:
+        """Return the index of the leaf that each sample reaches in each tree.
+
+        Parameters
+        ----------
+        X : see `fit`
+
+        Returns
+        -------
+        array of int64, shape (n, n_estimators)
+            A tree's nodes are numbered from 0 in breadth-first order. Lazy if X is lazy.
+        """
+        check_is_fitted(self)
+        return self._map_rows(self._ensemble.apply, X, np.int64, len(self._ensemble.trees))
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        for name in ("max_features", "max_samples"):
-            self._resolve_count(name, 1)
+        self._count_features(1)
+        self._count_bootstrap_samples(1, 1.0)
+        for name in ("min_samples_leaf", "min_samples_split"):
+            self._count_samples(name, 1)
+        if not (callable(self.oob_score) or isinstance(self.oob_score, bool | np.bool_)):
+            raise wrong_argument(self, "oob_score", "True, False or a function")
         if self.max_samples is not None and not self.bootstrap:
             raise IncompatibleError(
-                f"{type(self).__name__}(max_samples={self.max_samples}) needs bootstrap=True: "
-                "without it, each tree is grown on all samples"
+                f"{type(self).__name__}(max_samples={self.max_samples}) needs bootstrap=True. "
+                "`max_sample` cannot be set if `bootstrap=False`. Either switch to "
+                "`bootstrap=True` or set `max_sample=None`."
+            )
+        if self.oob_score and not self.bootstrap:
+            raise IncompatibleError(
+                "Out of bag estimation only available if bootstrap=True: set it, or oob_score=False"
             )
 
-    def _resolve_count(self, name: str, n: int) -> int:
-        """Convert the parameter ``name`` to a number of samples or features out of ``n``."""
-        wanted: Any = getattr(self, name)
+    def _count_min_samples_leaf(self, n_rows: int) -> int:
+        return self._count_samples("min_samples_leaf", n_rows)
+
+    def _count_samples(self, name: str, n_rows: int) -> int:
+        """Convert the parameter ``name``, a number or a fraction, to a number of samples."""
+        wanted = getattr(self, name)
+        if (
+            isinstance(wanted, Real)
+            and not isinstance(wanted, Integral)
+            and 0.0 < float(wanted) <= 1.0
+        ):
+            return math.ceil(float(wanted) * n_rows)
+        if isinstance(wanted, Real) and float(wanted) >= 1.0 and float(wanted).is_integer():
+            return int(float(wanted))
+        raise wrong_argument(self, name, "an integer >= 1, or a number above 0 and at most 1")
+
+    def _count_bootstrap_samples(self, n_rows: int, weight: float) -> int:
+        """Return the expected size of a bootstrap sample, given the total sample weight."""
+        wanted = self.max_samples
+        if wanted is None:
+            return n_rows
+        if not (isinstance(wanted, Real) and 0.0 < float(wanted) < math.inf):
+            raise wrong_argument(
+                self, "max_samples", "an integer >= 1, a positive fraction or None"
+            )
+        return int(wanted) if isinstance(wanted, Integral) else max(int(float(wanted) * weight), 1)
+
+    def _count_features(self, n: int) -> int:
+        """Convert `max_features` to a number of features out of ``n``."""
+        wanted: Any = self.max_features
         if wanted is None:
             return n
         if isinstance(wanted, str) and wanted in _FUNCTIONS:
@@ -240,7 +366,22 @@ class BaseForest(TreeEstimator):
         if isinstance(wanted, Real) and not is_count and 0.0 < float(wanted) <= 1.0:
             return max(int(float(wanted) * n), 1)
         expected = "an integer >= 1, a number above 0 and at most 1, 'sqrt', 'log2' or None"
-        raise wrong_argument(self, name, expected)
+        raise wrong_argument(self, "max_features", expected)
+
+
+def _choose_unit(total: float) -> float:
+    """Return the power of two in whose multiples a sum of this size is counted."""
+    return math.ldexp(1.0, max(math.frexp(total / _MAX_TOTAL)[1], -400))
+
+
+def _predict_block(
+    predict: Callable[..., Array], number: Any, bins: list[Any], y: Any, weight: Any
+) -> Array:
+    return predict(int(number[0]), bins[0], y, weight)
+
+
+def _clip_to_range(lowest: float, highest: float, raw_predictions: Array) -> Array:
+    return np.asarray(np.clip(raw_predictions[:, 0], lowest, highest))
 
 
 @with_parameters
@@ -252,12 +393,18 @@ class RandomForestClassifier(BaseForest, TreeClassifier):
 
     Parameters
     ----------
-    criterion : "gini"
-        Measure of the quality of a split.
+    criterion : {"gini", "entropy", "log_loss"}
+        The impurity that splits reduce. "entropy" and "log_loss" are the same.
+    class_weight : dict, "balanced", "balanced_subsample" or None
+        Multiplier of the sample weights for each class. "balanced" gives every class the same total
+        weight. Samples are drawn by weight, so "balanced_subsample" is the same.
 
     Attributes
     ----------
     n_classes_ : int
+    oob_decision_function_ : ndarray or dask array of shape (n, K)
+        With `oob_score`, the out-of-bag class probabilities of the training samples. They are NaN
+        for a sample that every tree was trained on, are lazy for lazy data, and are not saved.
 
     Examples
     --------
@@ -269,8 +416,11 @@ class RandomForestClassifier(BaseForest, TreeClassifier):
     [False, True]
     """
 
-    criterion: Literal["gini"] = "gini"
+    criterion: Literal["gini", "entropy", "log_loss"] = "gini"
     max_features: Any = "sqrt"
+
+    _oob_name = "oob_decision_function_"
+    _balanced_names = ("balanced", "balanced_subsample")
 
     @property
     def n_classes_(self) -> int:
@@ -297,8 +447,15 @@ class RandomForestRegressor(BaseForest, TreeRegressor):
 
     Parameters
     ----------
-    criterion : "squared_error"
-        Measure of the quality of a split.
+    criterion : {"squared_error", "friedman_mse", "poisson"}
+        The impurity that splits reduce. "friedman_mse" gives the same splits as "squared_error",
+        and "poisson" is the Poisson deviance.
+
+    Attributes
+    ----------
+    oob_prediction_ : ndarray or dask array of shape (n,)
+        With `oob_score`, the out-of-bag predictions of the training samples. They are NaN for a
+        sample that every tree was trained on, are lazy for lazy data, and are not saved.
 
     Examples
     --------
@@ -310,7 +467,28 @@ class RandomForestRegressor(BaseForest, TreeRegressor):
     [1.0, 3.0]
     """
 
-    criterion: Literal["squared_error"] = "squared_error"
+    criterion: Literal["squared_error", "friedman_mse", "poisson"] = "squared_error"
+
+    _oob_name = "oob_prediction_"
 
     def _get_loss(self) -> Loss:
         return SquaredLoss()
+
+    def _check_target(self, summary: DataSummary) -> None:
+        super()._check_target(summary)
+        if self.criterion == "poisson":
+            summary.check_mean_target(f"{type(self).__name__}(criterion='poisson')", 1.0)
+
+    def _prediction(self) -> tuple[Callable[[Array], Any], Any]:
+        # Rounding errors could take the average of the trees just outside the range of the target.
+        return partial(
+            _clip_to_range, self._target_range.lowest, self._target_range.highest
+        ), np.float64
+
+    def _state(self) -> dict[str, Any]:
+        target_range = [self._target_range.lowest, self._target_range.highest]
+        return super()._state() | {"target_range": target_range}
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        super()._restore(state)
+        self._target_range = TargetRange(*map(float, state.get("target_range", ("-inf", "inf"))))

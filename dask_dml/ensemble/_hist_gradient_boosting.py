@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+import re
+import warnings
 from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import field, replace
 from functools import partial, reduce
 from itertools import combinations
+from numbers import Integral
 from operator import add
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
-from numpy.typing import NDArray
+from sklearn.base import is_classifier
+from sklearn.metrics import get_scorer, get_scorer_names
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
+from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
+from dask_dml._data.conversion import unwrap_array
+from dask_dml._data.dask_frames import as_predictions
+from dask_dml._data.inputs import Rows, check_offset, open_rows
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
+    CustomLoss,
     DevianceLoss,
     Loss,
     RegressionLossName,
@@ -35,25 +45,35 @@ from dask_dml._utils.param_validation import (
     with_parameters,
     wrong_argument,
 )
-from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor, round_mantissa
-from dask_dml.ensemble._binning import Binner, bin_source
-from dask_dml.ensemble._block_state import InitBlockState, Objective, TreeBlockState
-from dask_dml.ensemble._booster import EnsembleSolver
-from dask_dml.ensemble._predictor import Ensemble
+from dask_dml.core._estimator import rollback_on_error
+from dask_dml.ensemble._base import TreeClassifier, TreeEstimator, TreeRegressor
+from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
+from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
+from dask_dml.ensemble._booster import BoostingSettings, BoostingSolver, round_mantissa
+from dask_dml.ensemble._early_stopping import (
+    SCORES,
+    BlockScorer,
+    EarlyStopping,
+    select_scored_rows,
+)
+from dask_dml.ensemble._foreign_names import (
+    constructor_explains_foreign_names,
+    explains_foreign_names,
+    refuse_foreign_names,
+)
+from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective
+from dask_dml.ensemble._kernels.splits import SplitSettings
+from dask_dml.ensemble._predictor import Ensemble, Trees
+from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._scorer import is_standard_scorer, uses_only_predictions
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000
 # For datasets of up to this many samples, the validation set has exactly the requested size. For
 # larger ones, its size is approximate.
 _MAX_EXACT_SPLIT_ROWS = 100_000
-# Blocks keep a second, column-major copy of the binned data only if it is at most this large.
-_MAX_COPY_BYTES = 2**28
-# One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
-# is so small that a full Newton step would overshoot, and the following steps would diverge.
-_MAX_STEP = 2.0
 
 
 @with_parameters
@@ -68,52 +88,89 @@ class BaseHistGradientBoosting(TreeEstimator):
     max_iter : int
         Maximum number of boosting iterations. Each adds one tree, or one tree per class in
         multiclass classification.
-    l2_regularization : float
-        L2 penalty on the leaf values.
+    l1_regularization, l2_regularization : float
+        L1 and L2 penalties on the leaf values.
+    min_hessian_leaf : float
+        Minimum sum of the weighted hessians in a leaf. For the Huber loss, its unit is the mean
+        hessian.
+    min_gain_to_split : float
+        Minimum gain of a split. As in LightGBM, the gain is twice the decrease in the summed loss.
+    max_features_per_tree : float
+        Fraction of the features that is randomly sampled for each tree. `max_features` then samples
+        from these for each split.
     interaction_cst : {"pairwise", "no_interactions"}, sequence of sets of int, or None
         Interaction constraints: sets of feature indices that are allowed to interact in a tree.
         Features that are not listed form one additional set.
     subsample : float
         Fraction of the samples that is drawn for each iteration.
     early_stopping : "auto" or bool
-        Whether to stop when the validation loss no longer improves. "auto" enables early stopping
-        if there are more than 10,000 samples.
-    scoring : "loss"
-        Metric used for early stopping.
+        Whether to stop when the validation score no longer improves. As in LightGBM, and unlike in
+        scikit-learn, only the trees up to the best iteration are kept. "auto" enables early
+        stopping if ``X_val`` is passed to `fit`, or if there are more than 10,000 samples.
+    scoring : str, callable or None
+        Score for early stopping: "loss", the name of a scikit-learn scorer such as "roc_auc", or
+        None for accuracy or R2. These are computed on the workers. A callable
+        ``scorer(estimator, X, y)``, such as the result of `make_scorer`, needs the validation set
+        in memory.
     validation_fraction : float, int or None
         Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
-        passed to `fit`. If None, early stopping uses the training loss.
+        passed to `fit`. If None, early stopping uses the training set.
     n_iter_no_change : int
-        Stop early if none of the last ``n_iter_no_change`` iterations has improved on the loss that
-        was reached just before them.
+        Stop early if none of the last ``n_iter_no_change`` iterations has improved on the score
+        that was reached just before them.
     tol : float
-        Minimum decrease in the loss that counts as an improvement.
+        Minimum increase in the score that keeps the fit going. It plays no part in choosing the
+        best iteration.
+    verbose : int
+        If positive, log the losses and scores every this many iterations. The lines go to stderr,
+        unless `logging` has been configured.
 
     Attributes
     ----------
+    n_iter_, best_iteration_ : int
+        Number of iterations whose trees are kept. A warm start continues from these.
     n_trees_per_iteration_ : int
         1, or the number of classes if there are more than two.
     do_early_stopping_ : bool
     train_score_, validation_score_ : ndarray of shape (iterations + 1,)
-        Negative mean loss on the training and validation sets, before the first iteration and after
-        each one. Both are empty without early stopping. ``validation_score_`` is also empty if
-        there is no validation set.
+        The score before the first iteration and after each one, including those after the best.
+        With ``scoring="loss"``, it is the negative mean loss. Other scores of the training set use
+        a subsample of 10,000 samples. Both arrays are empty without early stopping, and
+        ``validation_score_`` is also empty if there is no validation set.
+
+    References
+    ----------
+    Friedman 2001, "Greedy function approximation: a gradient boosting machine"; Ke et al. 2017,
+    "LightGBM: a highly efficient gradient boosting decision tree".
     """
 
     learning_rate: Positive = 0.1
     max_iter: Count = 100
+    l1_regularization: NotNegative = 0.0
     l2_regularization: NotNegative = 0.0
+    min_hessian_leaf: NotNegative = 1e-3
+    min_gain_to_split: NotNegative = 0.0
+    max_features_per_tree: PositiveFraction = 1.0
     interaction_cst: Any = None
     subsample: PositiveFraction = 1.0
     early_stopping: Literal["auto", True, False] = "auto"
-    scoring: Literal["loss"] = "loss"
+    scoring: Any = "loss"
     validation_fraction: Positive | None = 0.1
     n_iter_no_change: Count = 10
     tol: NotNegative = 1e-7
 
+    _loss_names: ClassVar[tuple[str, ...]]
     _fitted = ("train_score", "validation_score")
     _fitted_numbers = ("n_iter", "n_passes", "n_trees_per_iteration", "do_early_stopping")
 
+    @property
+    def best_iteration_(self) -> int:
+        """Number of iterations whose trees are kept; the same as `n_iter_`."""
+        check_is_fitted(self)
+        return int(self.n_iter_)
+
+    @explains_foreign_names
+    @rollback_on_error
     def fit(
         self,
         X: Any,
@@ -123,6 +180,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         X_val: Any = None,
         y_val: Any = None,
         sample_weight_val: Any = None,
+        offset: Any = None,
+        offset_val: Any = None,
     ) -> Self:
         """Fit the gradient boosting model.
 
@@ -136,6 +195,10 @@ class BaseHistGradientBoosting(TreeEstimator):
             Validation set for early stopping. It is binned and kept in the memory of this process,
             at one byte per value. A `Pipeline` does not apply its transformers to ``X_val`` unless
             it was created with ``transform_input=["X_val"]``.
+        offset, offset_val : array-like, dask array or Series of shape (n,), optional
+            A known term that is added to each sample's raw prediction, such as the logarithm of the
+            exposure for ``loss="poisson"``. The model then needs an offset for prediction too. Not
+            supported for more than two classes.
 
         Returns
         -------
@@ -144,82 +207,206 @@ class BaseHistGradientBoosting(TreeEstimator):
         Raises
         ------
         DataError
-            If the target has missing values, or values that are invalid for the loss.
+            If the target has missing values, or values that are invalid for the loss, or if the
+            offset is not one finite number per sample.
         IncompatibleError
-            If the arguments are incompatible with each other.
+            If the arguments are incompatible with each other, or if a custom loss returns invalid
+            gradients or hessians.
         """
-        validation = None
-        if X_val is not None or y_val is not None:
-            if X_val is None:
-                raise IncompatibleError("y_val is provided, but X_val was not provided")
-            if not self.early_stopping:
-                raise IncompatibleError(
-                    "X_val and y_val are passed to fit while at the same time early_stopping is "
-                    "False: set it to True or 'auto'"
-                )
-            validation = open_rows(X_val, y_val, sample_weight_val, argument="X_val")
-            if y_val is None and validation.dataset is None:
-                raise IncompatibleError("X_val is provided, but y_val was not provided")
-        make_solver = partial(self._make_solver, validation)
-        state, _ = self._grow(X, y, sample_weight, make_solver)
+        self._check_arguments()
+        rows = replace(open_rows(X, y, sample_weight), offset=unwrap_array(offset, "offset"))
+        validation = self._open_validation_set(X_val, y_val, sample_weight_val, offset_val)
+        if validation is not None and (offset is None) != (offset_val is None):
+            raise IncompatibleError("with X_val, give both offset and offset_val, or neither")
+        self._check_scored_data(rows if validation is None else validation)
+        solver, state, _ = self._grow(rows, partial(self._make_solver, rows, validation))
+        assert isinstance(solver, BoostingSolver)
+        self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
         self.n_trees_per_iteration_, self._curve = len(state.baseline), state.curve
-        curve = -state.curve if self.do_early_stopping_ else np.empty((0, 2))
-        self.train_score_, self.validation_score_ = curve[:, 0], curve[:, 1]
-        if np.isnan(self.validation_score_).all():
+        self._ensemble = self._truncate(self.n_iter_)
+        scores = state.curve[:, SCORES] if self.do_early_stopping_ else np.empty((0, 2))
+        self.train_score_, self.validation_score_ = scores.T.copy()
+        if not solver.stopping.has_validation_set:
             self.validation_score_ = np.empty(0)
+        if problem := solver.stopping.describe_problem(state.curve):
+            message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
+            warnings.warn(message, UserWarning, stacklevel=5)
         return self
 
+    def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:
+        given = {"y_val": y, "sample_weight_val": sample_weight, "offset_val": offset}
+        if X is None:
+            if name := next((name for name, value in given.items() if value is not None), None):
+                raise IncompatibleError(f"{name} is provided, but X_val was not provided")
+            return None
+        if not self.early_stopping:
+            raise IncompatibleError(
+                "X_val and y_val are passed to fit while at the same time early_stopping is "
+                "False: set it to True or 'auto'"
+            )
+        rows = open_rows(X, y, sample_weight, argument="X_val")
+        if y is None and rows.dataset is None:
+            raise IncompatibleError("X_val is provided, but y_val was not provided")
+        return replace(rows, offset=unwrap_array(offset, "offset_val"))
+
+    def _check_scored_data(self, rows: Rows) -> None:
+        """Raise an error unless `scoring` can be evaluated on the rows of the validation set."""
+        scorer, argument = self._get_scorer(), f"{type(self).__name__}(scoring=<callable>)"
+        if scorer is None or not self.early_stopping:
+            return
+        if rows.is_lazy and not (uses_only_predictions(scorer) and is_standard_scorer(scorer)):
+            raise IncompatibleError(
+                f"{argument} needs the validation set in memory, but it is lazy: pass X_val and "
+                "y_val in memory, or give scoring the name of a metric, such as 'roc_auc'"
+            )
+        if rows.offset is not None and not uses_only_predictions(scorer):
+            raise IncompatibleError(
+                f"{argument} would predict without the offset: use sklearn.metrics.make_scorer"
+            )
+
+    def _get_scorer(self) -> Any:
+        """Return the scorer for early stopping, or None if the loss is used."""
+        scoring = self.scoring
+        if scoring is None or is_passthrough_scorer(scoring):
+            scoring = "accuracy" if is_classifier(self) else "r2"
+        return None if isinstance(scoring, str) and scoring == "loss" else get_scorer(scoring)
+
     def _make_solver(
-        self,
-        validation: Rows | None,
-        summary: DataSummary,
-        initial: Ensemble,
-        seed: int,
-        helpers: HelperThreads,
-    ) -> EnsembleSolver:
+        self, rows: Rows, validation: Rows | None, setup: TrainingSetup
+    ) -> BoostingSolver:
+        summary, initial, seed = setup.summary, setup.initial, setup.seed
         encoder, mean = self._encode(summary)
-        binner, loss, n_rows, fraction = initial.binner, self._get_loss(), summary.n_rows, 0.0
-        stops: Any = self.early_stopping
-        stops = self.do_early_stopping_ = (
-            n_rows > _AUTO_EARLY_STOPPING_ROWS if stops == "auto" else bool(stops)
+        binner, loss, fraction = initial.binner, self._get_loss(), 0.0
+        self._check_offset(rows.offset, "fit")
+        self.do_early_stopping_ = self._decide_early_stopping(
+            summary.n_rows, validation is not None
         )
-        if stops and validation is None and self.validation_fraction is not None:
-            fraction = _compute_exact_fraction(n_rows, self.validation_fraction, seed)
+        if self.do_early_stopping_ and validation is None and self.validation_fraction is not None:
+            fraction = _compute_exact_fraction(summary.n_rows, self.validation_fraction, seed)
+        init_step = InitBlockState(
+            BoostingBlockState, encoder, binner.layout, summary.row_chunks, fraction, seed
+        )
         blocks = tuple[Block, ...]()
-        if stops and validation is not None:
+        if validation is not None:
             blocks = self._load_validation_set(validation, binner, encoder, summary)
-        objective = Objective(
-            loss,
-            initial.baseline if len(initial.trees) else round_mantissa(loss.best_constant(mean)),
-            binner.n_narrow,
-            self.subsample,
-            seed,
-            has_column_major_copy=n_rows * binner.width <= _MAX_COPY_BYTES,
+        weights = [each.target_and_weight(self)[1] for each in (rows, validation) if each]
+        has_weights = any(each is not None for each in (*weights, encoder.class_weight))
+        stopping = self._make_early_stopping(
+            len(initial.trees) // loss.n_outputs, bool(blocks or fraction), has_weights
         )
-        max_step = math.inf if loss.link == "identity" else _MAX_STEP
-        parameters = self._tree_parameters(
-            binner,
-            loss.n_outputs,
-            min_hessian_to_split=1e-3,
-            l2_regularization=self.l2_regularization,
-            learning_rate=self.learning_rate,
-            max_leaf_value=max_step / self.learning_rate,
-            feature_fraction=self.max_features,
-            interaction_groups=self._get_interaction_groups(binner),
+        if self.do_early_stopping_ and stopping.score_name and stopping.block_scorer is None:
+            parts = self._select_scored_parts(rows, validation, init_step)
+            stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
+        baseline = (
+            initial.baseline if len(initial.trees) else round_mantissa(loss.best_constant(mean))
         )
-        return EnsembleSolver(
-            objective,
-            parameters,
-            encoder,
-            InitBlockState(TreeBlockState, summary.row_chunks, fraction, seed),
-            helpers,
-            self.max_iter,
-            initial.trees,
-            getattr(self, "_curve", np.empty((0, 2))),  # A model loaded from disk has no curve.
-            patience=self.n_iter_no_change if stops else 0,
-            tol=self.tol,
-            validation_blocks=blocks,
+        splits = SplitSettings(
+            l1_regularization=float(self.l1_regularization),
+            l2_regularization=float(self.l2_regularization),
+            min_samples_leaf=float(self.min_samples_leaf),
+            min_hessian_leaf=float(self.min_hessian_leaf),
+            min_gain=float(self.min_gain_to_split),
         )
+        has_formula = isinstance(loss, DevianceLoss) or loss.link == "logit"
+        settings = BoostingSettings(
+            splits,
+            self.learning_rate,
+            self.max_features_per_tree,
+            self.max_features,
+            self._get_interaction_groups(binner),
+            is_baseline_exact=has_formula and not self._has_offset,
+        )
+        objective = BoostingObjective(loss, baseline, self.subsample, seed, stopping.block_scorer)
+        common = setup, self._tree_parameters(setup), init_step, self.max_iter
+        return BoostingSolver(*common, objective, settings, stopping, blocks)
+
+    def _decide_early_stopping(self, n_rows: int, has_validation_set: bool) -> bool:
+        is_wanted = has_validation_set or self.early_stopping not in ("auto", False)
+        if self._get_loss().has_value or self._get_scorer() is not None:
+            return is_wanted or (
+                self.early_stopping == "auto" and n_rows > _AUTO_EARLY_STOPPING_ROWS
+            )
+        if is_wanted:
+            raise IncompatibleError(
+                f"{type(self).__name__}(loss=<function>) gives only gradients and hessians, so "
+                "early stopping cannot use scoring='loss': set scoring to a metric, such as "
+                "'neg_mean_absolute_error'"
+            )
+        return False
+
+    def _make_early_stopping(
+        self, n_initial: int, has_validation_set: bool, has_weights: bool
+    ) -> EarlyStopping:
+        # A model that was loaded from disk has no curve.
+        curve = getattr(self, "_curve", np.full((n_initial, 4), np.nan))[:n_initial]
+        patience, scorer = self.n_iter_no_change * self.do_early_stopping_, self._get_scorer()
+        stopping = EarlyStopping(patience, self.tol, curve, has_validation_set, int(self.verbose))
+        if scorer is None:
+            return stopping
+        name, block_scorer = self.scoring if isinstance(self.scoring, str) else "score", None
+        if self.do_early_stopping_:
+            self._check_signature(scorer, has_weights)
+        if uses_only_predictions(scorer):
+            try:
+                classes = self.classes_ if is_classifier(self) else None
+                block_scorer = BlockScorer.create(scorer, self._get_loss(), classes)
+            except (AttributeError, ValueError) as error:
+                problem = str(error).replace("_RawRegressor", "a regressor").rstrip(".")
+                raise IncompatibleError(
+                    f"{type(self).__name__}(scoring={self.scoring!r}) cannot score this model: "
+                    f"{problem}. Choose a metric for this kind of target, or 'loss'"
+                ) from error
+        if not self.do_early_stopping_:
+            return stopping
+        return replace(stopping, score_name=name, block_scorer=block_scorer)
+
+    def _check_signature(self, scorer: Any, has_weights: bool) -> None:
+        """Raise an error unless the scorer, or the metric in it, takes the arguments it gets."""
+        metric, weights = get_metric(scorer), {"sample_weight": None} if has_weights else {}
+        arguments = ["estimator", "X", "y"] if metric is None else ["y_true", "y_pred"]
+        try:
+            inspect.signature(metric or scorer).bind_partial(*arguments, **weights)
+        except TypeError as error:
+            raise IncompatibleError(
+                f"{type(self).__name__}(scoring={self.scoring!r}) is called with "
+                f"({', '.join([*arguments, *weights])}), and fails: {error}. Wrap a metric in "
+                "sklearn.metrics.make_scorer; with sample or class weights, choose one that "
+                "takes sample_weight"
+            ) from None
+
+    def _select_scored_parts(
+        self, rows: Rows, validation: Rows | None, init_step: InitBlockState
+    ) -> list[Rows | None]:
+        """Return the training and the validation samples for a scorer that takes the model."""
+        parts: list[Rows | None] = [None, validation]
+        if not rows.is_lazy:
+            y, weight = (v if v is None else np.ravel(v) for v in rows.target_and_weight(self))
+            step = replace(init_step, row_chunks=(sum(init_step.row_chunks),))
+            samples: BlockSamples = step(Block(0, None, y, weight)).samples
+            for part, indices in enumerate(select_scored_rows(samples)):
+                if len(indices):
+                    given = rows.X, y, samples.weight
+                    parts[part] = Rows(
+                        *(v if v is None else safe_indexing(v, indices) for v in given)
+                    )
+        return parts
+
+    def _score_trees(
+        self, binner: Binner, parts: list[Rows | None], trees: Trees, baseline: Array
+    ) -> tuple[float, ...]:
+        """Call the user's scorer on a copy of this model that has the trees so far."""
+        model, scores = copy(self), []
+        model._ensemble, model.n_iter_ = (
+            Ensemble(binner, trees, baseline),
+            len(trees) // len(baseline),
+        )
+        for part in parts:
+            if part is None:
+                scores.append(math.nan)
+                continue
+            weights = {} if part.sample_weight is None else {"sample_weight": part.sample_weight}
+            scores.append(float(self.scoring(model, part.X, part.y, **weights)))
+        return tuple(scores)
 
     def _load_validation_set(
         self, rows: Rows, binner: Binner, encoder: EncodeTarget, summary: DataSummary
@@ -227,16 +414,21 @@ class BaseHistGradientBoosting(TreeEstimator):
         """Load and check the validation set, keeping only the binned form of its features."""
         rows.refuse_pinned("X_val")
         try:
-            rows = self._open_rows(rows.X, rows.y, rows.sample_weight)
-            raw = rows.source(self)
+            opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
+            raw = replace(opened, offset=rows.offset).source(self)
             self._check_width(len(raw.feature_names))
         except DataError as error:
+            message, n_renamed = re.subn(
+                r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
+            )
+            if n_renamed and "feature" not in message:
+                raise DataError(message) from None
             remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
             raise DataError(f"X_val does not match X: {error}. {remedy}") from error
         source = bin_source(raw, binner)
         blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
         val_summary = reduce(
-            add, map(DataSummaryQuery(self._target_kind, source.feature_names), blocks)
+            add, map(BinnedSummaryQuery(self._target_kind, source.feature_names), blocks)
         )
         if val_summary.weight <= 0.0:
             raise DataError("sample_weight_val is zero in every row: give some a positive weight")
@@ -248,81 +440,137 @@ class BaseHistGradientBoosting(TreeEstimator):
         self._check_target(val_summary)
         # As in scikit-learn, class weights are not applied to the validation set.
         encoder = replace(encoder, class_weight=None)
-        init_step = InitBlockState(TreeBlockState, source.row_chunks, 1.0, 0)
-        return tuple(block.after([encoder, init_step]) for block in blocks)
+        step = InitBlockState(BoostingBlockState, encoder, binner.layout, source.row_chunks, 1.0)
+        return tuple(block.after([step]) for block in blocks)
 
     def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
         """Return `interaction_cst` as sets of feature indices, numbered as in the binned data."""
-        given, n_columns = self.interaction_cst, len(binner.columns)
+        given, n_columns = self.interaction_cst, binner.n_features
         if given is None:
             return ()
         if isinstance(given, str):
             given = combinations(range(n_columns), 2 if given == "pairwise" else 1)
-        positions = {int(column): position for position, column in enumerate(binner.columns)}
         try:
-            groups = [frozenset(positions[column] for column in group) for group in given]
-        except (LookupError, TypeError):
-            wanted = f"a list of groups of feature indices from 0 to {n_columns - 1}"
-            raise wrong_argument(self, "interaction_cst", wanted) from None
-        rest = frozenset(positions.values()).difference(*groups)
-        return (*groups, rest) if rest else tuple(groups)
+            groups = [frozenset(group) for group in given]
+        except TypeError:
+            raise ValueError(
+                "Interaction constraints must be a sequence of tuples or lists, got "
+                f"interaction_cst={given!r}: give a list of groups of feature indices"
+            ) from None
+        listed = frozenset[int]().union(*groups)
+        if not all(isinstance(c, Integral) and 0 <= int(c) < n_columns for c in listed):
+            raise ValueError(
+                "Interaction constraints must consist of integer indices in [0, n_features - 1] = "
+                f"[0, {n_columns - 1}], specifying the position of features, got "
+                f"interaction_cst={given!r}: use feature indices from 0 to {n_columns - 1}"
+            )
+        groups.append(frozenset(range(n_columns)) - listed)
+        positions = {int(column): position for position, column in enumerate(binner.columns)}
+        return tuple(frozenset(positions[c] for c in group if c in positions) for group in groups)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
         if isinstance(self.interaction_cst, str):
             check_choice(self, "interaction_cst", "pairwise", "no_interactions")
+        scoring, loss = self.scoring, getattr(self, "loss")  # noqa: B009 - a field of the subclasses
+        is_name = isinstance(scoring, str) and scoring in ("loss", *get_scorer_names())
+        if not (scoring is None or callable(scoring) or is_name):
+            expected = "'loss', a name from sklearn.metrics.get_scorer_names(), a callable or None"
+            raise wrong_argument(self, "scoring", expected)
+        if not (callable(loss) or (isinstance(loss, str) and loss in self._loss_names)):
+            names = ", ".join(map(repr, self._loss_names))
+            raise wrong_argument(self, "loss", f"{names} or a function", IncompatibleError)
+        if not isinstance(self.verbose, Integral):
+            raise wrong_argument(self, "verbose", "an integer, the number of iterations per line")
 
-    def staged_predict(self, X: Any) -> Iterator[Any]:
+    def set_params(self, **params: Any) -> Self:
+        """Set parameters, as in scikit-learn."""
+        refuse_foreign_names(self, params, ValueError)
+        super().set_params(**params)
+        return self
+
+    def _truncate(self, n_iter: int) -> Ensemble:
+        """Return the ensemble with only the trees of the first ``n_iter`` iterations."""
+        ensemble = self._ensemble
+        return replace(ensemble, trees=ensemble.trees.take(0, n_iter * len(ensemble.baseline)))
+
+    def predict(self, X: Any, *, offset: Any = None) -> Any:
+        """Predict the target.
+
+        Parameters
+        ----------
+        X, offset : see `fit`
+
+        Returns
+        -------
+        ndarray, dask Series or dask array of shape (n,)
+            The most probable class for a classifier. For a regressor, the expected value, median or
+            quantile, depending on the loss, or the raw prediction for a custom loss. A dask
+            DataFrame gives a dask Series aligned with it.
+
+        Raises
+        ------
+        IncompatibleError
+            If the model was fitted with an offset, and none is given.
+        """
+        check_is_fitted(self)
+        return as_predictions(self._map_raw_predictions(X, *self._prediction(), 0, offset), self)
+
+    def score(
+        self, X: Any, y: Any = None, sample_weight: Any = None, *, offset: Any = None
+    ) -> float:
+        """Return the accuracy of a classifier, or the R2 of a regressor; see `fit` for the data."""
+        return self._score(X, y, sample_weight, partial(self.predict, offset=offset))
+
+    def staged_predict(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the predictions after each iteration, as arrays of shape (n,)."""
         check_is_fitted(self)
-        yield from self._map_stages(X, *self._prediction())
+        yield from self._map_stages(X, offset, *self._prediction())
 
     def _map_stages(
-        self, X: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
+        self, X: Any, offset: Any, function: Callable[[Array], Any], dtype: Any, width: int = 0
     ) -> Iterator[Any]:
-        """For each boosting iteration, yield ``function`` applied to the raw predictions so far.
-
-        All iterations are computed together, in one pass over X.
-        """
-        apply = partial(_apply_to_stages, function, self._ensemble)
-        stages = self._map_rows(apply, X, dtype, self.n_iter_ * max(width, 1))
-        for i in range(self.n_iter_):
-            yield stages[:, i * width : (i + 1) * width] if width else stages[:, i]
+        """For each boosting iteration, yield ``function`` applied to the raw predictions so far."""
+        self._check_offset(offset, "predict")
+        rows, ensemble, n_outputs = self._open_rows(X), self._ensemble, self.n_trees_per_iteration_
+        if rows.is_lazy:
+            for n_iter in range(1, self.n_iter_ + 1):
+                shorter = copy(self)
+                shorter._ensemble = self._truncate(n_iter)
+                yield shorter._map_raw_predictions(rows, function, dtype, width, offset)
+            return
+        bins = self._map_rows(ensemble.binner, rows, np.uint8)
+        n_rows = bins.shape[0]
+        start = np.zeros(n_rows) if offset is None else check_offset(offset, n_rows)
+        raw_predictions = ensemble.baseline[:, None] + start
+        for first in range(0, len(ensemble.trees), n_outputs):
+            trees = ensemble.trees.take(first, first + n_outputs)
+            trees.add_predictions(bins, ensemble.binner.layout, raw_predictions)
+            yield np.array(function(raw_predictions.T))
 
 
 def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
     """Return a sampling fraction that makes the validation set come out at the requested size.
 
-    `count_draws` selects a row if its hash, scaled to [0, 1), is below the fraction. We therefore
+    `is_sampled` selects a row if its hash, scaled to [0, 1), is below the fraction. We therefore
     pick a fraction that lies between two of the sorted hashes. ``wanted`` is either a fraction or a
     number of samples.
     """
     fraction = wanted if wanted < 1.0 else wanted / n_rows
     n_ranked = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
-    n_drawn = math.ceil(fraction * n_ranked)
+    n_drawn = math.ceil(round(fraction * n_ranked, 6))
     if n_drawn >= n_ranked:
         raise DataError(
             f"validation_fraction={wanted:g} leaves no rows for training, as there are only "
             f"{n_rows}: use more rows or a smaller fraction, or set early_stopping=False"
         )
+    if n_ranked < n_rows and wanted >= 1.0:
+        return fraction
     ranks = np.sort(rank_rows(np.arange(n_ranked), seed)).astype(np.float64)
     return float(ranks[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
 
 
-def _apply_to_stages(function: Callable[[Array], Any], ensemble: Ensemble, X: Any) -> NDArray[Any]:
-    """Apply ``function`` to the raw predictions after each boosting iteration.
-
-    The results are stacked side by side, so that there is one row per sample.
-    """
-    bins, n_outputs = ensemble.binner(X), len(ensemble.baseline)
-    raw_predictions, stages = np.repeat(ensemble.baseline[:, None], len(bins), axis=1), []
-    for first in range(0, len(ensemble.trees), n_outputs):
-        stage_trees = ensemble.trees.take(first, first + n_outputs)
-        stage_trees.add_predictions(bins, ensemble.binner.n_narrow, raw_predictions)
-        stages.append(np.array(function(raw_predictions.T)).reshape(len(bins), -1))
-    return np.hstack(stages)
-
-
+@constructor_explains_foreign_names
 @with_parameters
 class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     """Histogram-based gradient boosting for classification.
@@ -332,7 +580,10 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
     Parameters
     ----------
-    loss : "log_loss"
+    loss : "log_loss" or callable
+        A function ``loss(y, raw_prediction)`` returns the gradient and the hessian of each sample,
+        without its weight. It gets the class indices, shape (m,), and the log-odds, shape (m,) or
+        (m, K) for K > 2 classes, of some samples at a time. The reported loss stays the log loss.
 
     Examples
     --------
@@ -344,34 +595,42 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
     [False, True]
     """
 
-    loss: Literal["log_loss"] = field(default="log_loss", kw_only=False)
+    loss: Any = field(default="log_loss", kw_only=False)
 
+    _loss_names = ("log_loss",)
     _has_log_odds = True
 
     def _get_loss(self) -> Loss:
-        return make_log_loss(len(self.classes_))
+        log_loss = make_log_loss(len(self.classes_))
+        return CustomLoss(self.loss, log_loss) if callable(self.loss) else log_loss
 
-    def decision_function(self, X: Any) -> Any:
+    def predict_proba(self, X: Any, *, offset: Any = None) -> Any:
+        """Predict class probabilities, shape (n, K)."""
+        check_is_fitted(self)
+        return self._map_raw_predictions(X, *self._probabilities(), offset)
+
+    def decision_function(self, X: Any, *, offset: Any = None) -> Any:
         """Return the raw predictions, of shape (n,), or (n, K) for K > 2 classes."""
         check_is_fitted(self)
-        return self._map_raw_predictions(X, *self._decisions())
+        return self._map_raw_predictions(X, *self._decisions(), offset)
 
     def _decisions(self) -> tuple[Callable[[Array], Any], Any, int]:
         if len(self.classes_) <= 2:
             return partial(np.squeeze, axis=1), np.float64, 0
         return np.asarray, np.float64, len(self.classes_)
 
-    def staged_decision_function(self, X: Any) -> Iterator[Any]:
+    def staged_decision_function(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `decision_function` after each iteration."""
         check_is_fitted(self)
-        yield from self._map_stages(X, *self._decisions())
+        yield from self._map_stages(X, offset, *self._decisions())
 
-    def staged_predict_proba(self, X: Any) -> Iterator[Any]:
+    def staged_predict_proba(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `predict_proba` after each iteration."""
         check_is_fitted(self)
-        yield from self._map_stages(X, *self._probabilities())
+        yield from self._map_stages(X, offset, *self._probabilities())
 
 
+@constructor_explains_foreign_names
 @with_parameters
 class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
     """Histogram-based gradient boosting for regression.
@@ -381,11 +640,20 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
 
     Parameters
     ----------
-    loss : {"squared_error", "absolute_error", "poisson", "gamma", "quantile"}
-        "poisson" and "gamma" are half the deviance of those distributions. They use a log link, so
-        the prediction is the exponential of the sum of the trees.
+    loss : str or callable
+        One of "squared_error", "absolute_error", "huber", "quantile", "poisson", "gamma" and
+        "tweedie". The last three are half the deviance of those distributions. They use a log link,
+        so the prediction is the exponential of the sum of the trees.
+
+        A function ``loss(y, raw_prediction)`` returns the gradient and the hessian of each sample,
+        without its weight. It gets arrays of shape (m,) for some samples at a time. `predict` then
+        returns the raw predictions, and early stopping needs another `scoring` than "loss".
     quantile : float or None
-        Quantile to predict if ``loss="quantile"``, between 0 and 1. Other losses ignore it.
+        Quantile to predict if ``loss="quantile"``, between 0 and 1.
+    delta : float
+        For ``loss="huber"``, the error beyond which the loss is linear, in the units of y.
+    power : float
+        For ``loss="tweedie"``, the variance is proportional to the mean to this power, from 1 to 2.
 
     Examples
     --------
@@ -397,8 +665,12 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
     [1.0, 3.0]
     """
 
-    loss: RegressionLossName = field(default="squared_error", kw_only=False)
+    loss: Any = field(default="squared_error", kw_only=False)
     quantile: OpenFraction | None = None
+    delta: Positive = 1.0
+    power: Positive = 1.5
+
+    _loss_names = get_args(RegressionLossName)
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
@@ -407,12 +679,21 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
                 f"{type(self).__name__}(loss='quantile') needs a quantile between 0 and 1, but "
                 "quantile is None: set quantile=0.5 for the median"
             )
+        if self.loss == "tweedie" and not 1.0 <= self.power <= 2.0:
+            raise wrong_argument(self, "power", "from 1 (Poisson) to 2 (gamma)")
 
     def _get_loss(self) -> Loss:
-        return make_regression_loss(self.loss, float(self.quantile or 0.0))
+        if callable(self.loss):
+            return CustomLoss(self.loss)
+        options = float(self.quantile or 0.0), float(self.delta), float(self.power)
+        return make_regression_loss(self.loss, *options)
 
     def _check_target(self, summary: DataSummary) -> None:
         super()._check_target(summary)
         loss = self._get_loss()
         if isinstance(loss, DevianceLoss) and loss.is_log:
-            summary.check_mean_target(f"{type(self).__name__}(loss={self.loss!r})", loss.power)
+            needs = "strictly positive y" if loss.power >= 2.0 else "non-negative y and sum(y) > 0"
+            try:
+                summary.check_mean_target(f"{type(self).__name__}(loss={self.loss!r})", loss.power)
+            except DataError as error:
+                raise DataError(f"loss={self.loss!r} requires {needs}. {error}") from None

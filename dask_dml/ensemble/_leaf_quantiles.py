@@ -8,8 +8,6 @@ samples with that upper digit, gives the lower digit.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -55,8 +53,8 @@ class QuantileSearch:
     bits, then for the lower 10. After that, ``values`` holds the quantiles as floats, one per leaf.
     """
 
-    def __init__(self, level: float, leaves: Sequence[int]) -> None:
-        self._level, self.leaves = level, tuple(leaves)
+    def __init__(self, level: float, leaves: NDArray[np.int64]) -> None:
+        self._level, self.leaves = level, leaves
         self.upper = np.empty(0, np.int64)
         # The first pass locates the bin that contains each quantile (`upper`). This is how much
         # sample weight within that bin lies at or below the quantile.

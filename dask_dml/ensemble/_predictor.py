@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._utils.resources import n_cores
+from dask_dml._utils.serialization import check_arrays, require
+from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import Binner
+from dask_dml.ensemble._binning import BinLayout, Binner
 
 if TYPE_CHECKING:
     from dask_dml.ensemble._kernels.predictions import Moves, TreeArrays
 
 # Samples are predicted in batches of this size, so that each batch stays in the CPU cache.
 _PIECE_ROWS = 4096
+# Sparse samples are expanded to the features that the trees use, this many values at a time.
+_EXPANDED_VALUES = 2**22
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,8 @@ class Trees:
     # bitsets end to end, and `rules[i]` is the index in `words` where node i's bitset starts.
     rules: NDArray[np.int64]
     words: NDArray[np.uint64]
-    values: Array  # value of each node, shape (m,)
+    # The value of each node, shape (m,). For trees that predict K outputs at once, it is (m, K).
+    values: Array
     gains: Array  # gain of each node's split, shape (m,)
     weights: Array  # number of training samples in each node, shape (m,)
 
@@ -54,6 +56,8 @@ class Trees:
         return len(self.roots)
 
     def __add__(self, other: Self) -> Self:
+        if not len(self):
+            return other
         arrays = {field.name: getattr(other, field.name) for field in fields(self)}
         arrays["roots"] = other.roots + np.array([len(self.columns), 0])
         arrays["children"] = other.children + len(self.columns)
@@ -68,11 +72,12 @@ class Trees:
 
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""
-        nodes = np.append(self.roots[:, 0], len(self.columns))[[first, stop]]
+        starts = np.append(self.roots[:, 0], [len(self.columns)] * 2)
+        nodes = starts[[first, stop]]
         # Find where each tree's split bitsets start in `words`. A tree's leaves all point to a
         # dummy bitset that comes first, so the start is the tree's smallest entry in `rules`.
-        starts = np.minimum.reduceat(self.rules, self.roots[:, 0])
-        words = np.append(starts, len(self.words))[[first, stop]]
+        own = (self.rules[starts[t] : starts[t + 1]] for t in (first, stop))
+        words = [rules.min(initial=len(self.words)) for rules in own]
         arrays = {field.name: getattr(self, field.name)[slice(*nodes)] for field in fields(self)}
         arrays |= {
             "roots": self.roots[first:stop] - [nodes[0], 0],
@@ -81,13 +86,67 @@ class Trees:
         arrays |= {"children": arrays["children"] - nodes[0], "rules": arrays["rules"] - words[0]}
         return type(self)(**arrays)
 
-    def add_predictions(
-        self, bins: NDArray[np.uint8], n_narrow: int, raw_predictions: Array
-    ) -> None:
+    @property
+    def is_split(self) -> NDArray[np.bool_]:
+        """Which nodes are not leaves."""
+        return np.asarray(self.children != np.arange(len(self.children)))
+
+    @property
+    def tree_of_node(self) -> NDArray[np.intp]:
+        """The index of each node's tree."""
+        return np.repeat(np.arange(len(self)), np.diff(self.roots[:, 0], append=len(self.columns)))
+
+    def check(self, layout: BinLayout, n_outputs: int) -> None:
+        """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
+        m, columns, children = len(self.columns), self.columns, self.children
+        check_arrays(np.int64, (len(self), 2), roots=self.roots)
+        check_arrays(np.int64, (m,), columns=columns, children=children, rules=self.rules)
+        check_arrays(np.float64, (m,), gains=self.gains, weights=self.weights)
+        check_arrays(np.float64, (m, n_outputs)[: max(self.values.ndim, 1)], values=self.values)
+        roots, outputs = self.roots.T
+        require(len(roots) and roots[0] == 0 and (np.diff(roots, append=m) > 0).all(), "roots")
+        require(roots.min() >= 0 and outputs.min() >= 0, "roots")
+        require(outputs.max() < (n_outputs if self.values.ndim == 1 else 1), "roots")
+        require(columns.min() >= 0 and columns.max() < len(layout.n_words), "columns")
+        # In breadth-first order, a tree's i-th split has its nodes 2 i + 1 and 2 i + 2 as children.
+        is_split, trees = self.is_split, self.tree_of_node
+        n_before = is_split.cumsum() - is_split
+        expected = (roots - 2 * n_before[roots])[trees] + 2 * n_before + 1
+        n_splits = np.bincount(trees, is_split)
+        require(np.array_equal(np.bincount(trees), 2 * n_splits + 1), "children")
+        require(((children == expected) & (expected > np.arange(m)))[is_split].all(), "children")
+        lengths = np.where(is_split, layout.n_words[columns], 0)
+        starts = lengths.cumsum() - lengths + (trees + 1) * layout.n_words[0]
+        dummies = starts[roots] - layout.n_words[0]
+        require(np.array_equal(self.rules, np.where(is_split, starts, dummies[trees])), "rules")
+        check_arrays(np.uint64, (starts[-1] + lengths[-1],), words=self.words)
+
+    def add_predictions(self, bins: Any, layout: BinLayout, raw_predictions: Array) -> None:
         """Add each tree's leaf values for the binned samples to ``raw_predictions`` (K, n)."""
         from dask_dml.ensemble._kernels.predictions import add_predictions
 
-        add_predictions(bins, n_narrow, self.kernel_arrays, self._moves, raw_predictions)
+        if not len(self):
+            return
+        if isinstance(bins, np.ndarray):
+            add_predictions(bins, layout.n_narrow, self.kernel_arrays, self._moves, raw_predictions)
+            return
+        used, trees = self._renumbered
+        bins, n_rows = bins[:, used], max(_EXPANDED_VALUES // len(used), 1)
+        for first in range(0, bins.shape[0], n_rows):
+            batch = slice(first, first + n_rows)
+            dense, own = layout.densify(bins[batch], used), raw_predictions[:, batch].copy()
+            add_predictions(dense, len(used), trees.kernel_arrays, trees._moves, own)
+            raw_predictions[:, batch] = own
+
+    @cached_property
+    def _renumbered(self) -> tuple[NDArray[np.int64], Trees]:
+        """The features that the trees use, and the same trees for data that has only those."""
+        used, columns = np.unique(self.columns, return_inverse=True)
+        return used, replace(self, columns=columns.astype(np.int64))
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The cached tables are as large as the trees themselves, and quick to rebuild.
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @cached_property
     def kernel_arrays(self) -> TreeArrays:
@@ -103,7 +162,7 @@ class Trees:
             children=self.children,
             bitset_starts=self.rules,
             bitsets=self.words,
-            values=self.values,
+            values=self.values.reshape(len(self.values), -1),
         )
 
     @cached_property
@@ -121,9 +180,8 @@ class Trees:
         # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
         n_ranges = np.bitwise_count(self.words & ~(self.words << np.uint64(1)))
         before = np.append(0, np.cumsum(n_ranges, dtype=np.int64))
-        is_split = self.children != np.arange(len(self.children))
         moves = Moves(
-            moves=np.empty((before[ends] - before[self.rules])[is_split].sum(), MOVE),
+            moves=np.empty((before[ends] - before[self.rules])[self.is_split].sum(), MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
         )
@@ -139,20 +197,27 @@ class Ensemble:
     trees: Trees
     baseline: Array  # raw prediction before the first tree, shape (K,)
 
+    def check(self) -> None:
+        """Raise ValueError unless the kernels can use the model without going out of bounds."""
+        check_arrays(np.float64, (self.baseline.size,), baseline=self.baseline)
+        self.binner.check()
+        self.trees.check(self.binner.layout, len(self.baseline))
+
+    def apply(self, X: Any) -> NDArray[np.int64]:
+        """Return the index of each sample's leaf within each tree, shape (n, trees)."""
+        trees, first_nodes = self.trees, self.trees.roots[:, 0]
+        indices = np.arange(len(trees.columns)) - first_nodes[trees.tree_of_node]
+        # Each tree predicts an output of its own, and the value of a node is its index.
+        roots = np.column_stack([first_nodes, np.arange(len(trees))])
+        numbered = replace(trees, roots=roots, values=indices.astype(np.float64))
+        return Ensemble(self.binner, numbered, np.zeros(len(trees))).raw_predict(X).astype(np.int64)
+
     def raw_predict(self, X: Any) -> Array:
         """Return the raw predictions, shape (n, K), for samples of shape (n, p)."""
 
-        def predict_batch(first: int) -> Array:
-            bins = self.binner(X[first : first + _PIECE_ROWS])
-            raw_predictions = np.repeat(self.baseline[:, None], len(bins), axis=1)
-            self.trees.add_predictions(bins, self.binner.n_narrow, raw_predictions)
+        def predict_batch(batch: Any) -> Array:
+            raw_predictions = np.repeat(self.baseline[:, None], batch.shape[0], axis=1)
+            self.trees.add_predictions(self.binner(batch), self.binner.layout, raw_predictions)
             return raw_predictions
 
-        first, *others = range(0, max(X.shape[0], 1), _PIECE_ROWS)
-        pieces = [predict_batch(first)]
-        # Use all cores only when called from the main thread. Any other thread, such as a Dask
-        # worker's, is assumed to belong to a thread pool that already keeps the cores busy.
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
-            pieces += pool.map(predict_batch, others)
-        return np.concatenate(pieces, axis=1).T
+        return np.concatenate(map_row_batches(predict_batch, X, _PIECE_ROWS), axis=1).T

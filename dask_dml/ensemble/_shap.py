@@ -12,8 +12,8 @@ from dask_dml.ensemble._predictor import Ensemble
 
 def compute_feature_importances(ensemble: Ensemble) -> Array:
     """Return each feature's fraction of the total gain of all splits, shape (p,)."""
-    trees, columns = ensemble.trees, ensemble.binner.columns
-    gains = np.bincount(columns[trees.columns], trees.gains, len(columns))
+    trees, binner = ensemble.trees, ensemble.binner
+    gains = np.bincount(binner.columns[trees.columns], trees.gains, binner.n_features)
     total = gains.sum()
     return gains / (total if total > 0.0 else 1.0)
 
@@ -21,12 +21,13 @@ def compute_feature_importances(ensemble: Ensemble) -> Array:
 def compute_expected_value(ensemble: Ensemble) -> Array:
     """Return the mean raw prediction over the samples the trees were grown on, shape (K,)."""
     trees = ensemble.trees
-    roots, outputs = trees.roots.T
-    is_leaf = trees.children == np.arange(len(trees.children))
-    sums = np.add.reduceat(np.where(is_leaf, trees.weights * trees.values, 0.0), roots)
+    (roots, outputs), values = trees.roots.T, trees.kernel_arrays.values
     # On a very small dataset, a tree's bootstrap sample may be empty.
-    means = sums / np.maximum(trees.weights[roots], 1.0)
-    return ensemble.baseline + np.bincount(outputs, means, len(ensemble.baseline))
+    weights = np.maximum(trees.weights, 1.0)
+    fractions = np.where(trees.is_split, 0.0, weights / weights[roots][trees.tree_of_node])
+    means, expected = np.add.reduceat(fractions[:, None] * values, roots), ensemble.baseline.copy()
+    np.add.at(expected, outputs[:, None] + np.arange(values.shape[1]), means)
+    return expected
 
 
 def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
@@ -57,8 +58,13 @@ def compute_shap_values(ensemble: Ensemble, X: Any) -> Array:
     abscissas, weights = np.polynomial.legendre.leggauss(n_points)
     points = np.stack([0.5 + 0.5 * abscissas, 0.5 * weights])
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
-    bins = binner(X)
-    for first in range(0, n_points, LANES):
-        batch = np.ascontiguousarray(points[:, first : first + LANES])
-        add_shap_values(bins, binner.n_narrow, trees.kernel_arrays, paths, batch, shap_values)
-    return shap_values[:, np.argsort(binner.columns)]
+    bins, n_narrow = binner.layout.densify(binner(X)), binner.layout.n_narrow
+    arrays = trees.kernel_arrays
+    for k, values in enumerate(arrays.values.T):
+        own = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
+        for first in range(0, n_points, LANES):
+            batch = np.ascontiguousarray(points[:, first : first + LANES])
+            add_shap_values(bins, n_narrow, own, paths, batch, shap_values)
+    by_column = np.zeros((X.shape[0], binner.n_features, len(ensemble.baseline)))
+    by_column[:, binner.columns] = shap_values
+    return by_column

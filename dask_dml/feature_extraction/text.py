@@ -23,6 +23,7 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._compat.sklearn import (
     check_vocabulary,
@@ -49,7 +50,7 @@ __all__ = [
 ]
 
 
-class _Vectorizer(SavedWhole, BaseEstimator):
+class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
     """Mixin that lets a scikit-learn vectorizer accept DataFrames and Dask collections."""
 
     def fit(self, raw_documents: Any, y: Any = None) -> Self:

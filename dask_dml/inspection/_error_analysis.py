@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from sklearn.metrics import confusion_matrix
+from scipy.special import expit, softmax
 
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._evaluation_pass import EvaluationData, FittedSteps
-from dask_dml.inspection._importance import compute_feature_importance
-from dask_dml.metrics._evaluate import ScoredSamples
-from dask_dml.metrics._plot import calibration_points
+from dask_dml.metrics._plan import Plan, ScoredSamples
+from dask_dml.metrics._ranking import Tables, compute_quantiles
+from dask_dml.metrics._reductions import compute_target_moments, tabulate_errors
 from dask_dml.metrics._summary import (
+    check_totals,
     classification_metrics,
     compute_class_indices,
-    count_by_class,
-    regression_metrics,
+    finish_metrics,
+    sum_metrics,
 )
 
+# The bins of the plots are chosen from a random sample of about this many rows.
+_SAMPLE_ROWS, _SAMPLE_SEED = 100_000, 0x1F6C9D42
 _MAX_GROUPS = 12
 # A category is reported as biased if its mean residual exceeds this many standard errors.
 _Z_THRESHOLD = 4.0
@@ -56,89 +56,124 @@ _METRICS = {
 _PROBABILITY_METRICS = ("log_loss", "brier")
 
 
-def analyse_test_set(
-    steps: FittedSteps, tested: EvaluationData, target: str, n_fitted: int | None
+class Outputs(NamedTuple):
+    """What a model's raw predictions mean. ``classes`` is None for a regressor."""
+
+    classes: NDArray[Any] | None
+    has_probabilities: bool
+
+    def convert(self, scores: Array) -> Array:
+        """Convert raw predictions to probabilities; a regressor's predictions are only reshaped.
+
+        The result has shape (n, K). For binary classification, K is 1 and the column refers to the
+        positive class. If the classifier has no `predict_proba`, the predicted class gets 1 and the
+        others get 0.
+        """
+        if self.classes is None:
+            return scores.reshape(len(scores), -1)
+        is_binary, outputs = scores.ndim == 1, np.zeros((len(scores), *scores.shape[1:]))
+        if self.has_probabilities:
+            outputs[:] = expit(scores) if is_binary else softmax(scores, axis=1)
+        elif is_binary:
+            outputs[:] = scores > 0.0
+        else:
+            outputs[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
+        return outputs[:, None] if is_binary else outputs
+
+    def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
+        """Return a predicted and an actual value for each row.
+
+        If the model is well calibrated, the two have the same mean. They are:
+
+        - Regression: the prediction and the target.
+        - Two classes: the probability of the positive class, and the 0/1 label.
+        - Multiclass: the predicted class's probability, and 1 if that class is correct, else 0.
+        """
+        y, outputs = scored.y, self.convert(scored.scores)
+        if self.classes is None:
+            return outputs[:, 0], y.astype(np.float64)
+        classes = self.classes
+        if len(classes) == 2:
+            return outputs[:, 0], (y == classes[1]).astype(np.float64)
+        predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
+        return outputs[np.arange(len(y)), predicted], (classes[predicted] == y).astype(np.float64)
+
+
+def analyse_predictions(
+    plan: Plan, blocks: list[Any], outputs: Outputs, overview: Any, target: str
+) -> Any:
+    """Compute the test set results that `report.html` displays, except for feature importance.
+
+    ``blocks`` holds the `ScoredSamples` of each part of the test set. ``overview`` is a dict with
+    the counts of excluded rows ("missing", "unknown") and the tables of sums by "groups" and
+    "times". The result is None if no rows are left. All metrics and counts are exact.
+    """
+    totals = plan.apply(_check, sum_metrics(plan, blocks, outputs.classes), outputs)
+    samples = [plan.apply(_sample, block, n, totals, outputs) for n, block in enumerate(blocks)]
+    bins = plan.apply(_choose_bins, plan.sum(samples), totals, outputs)
+    counts = plan.sum(plan.map(_count_in_bins, blocks, bins, outputs))
+    baseline = within = None
+    if outputs.classes is None:
+        baseline = sum_metrics(plan, plan.map(_predict_mean, blocks, totals), None)
+        within = compute_quantiles(plan, plan.map(_tabulate_errors, blocks), [0.5, 0.9])
+    results = plan.apply(_describe_metrics, totals, baseline, overview, outputs, target)
+    return plan.apply(_add_plots, results, totals, bins, counts, within, overview, outputs)
+
+
+def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
+    check_totals(totals, outputs.classes)
+    return totals
+
+
+def _predict_mean(scored: ScoredSamples, totals: dict[Any, Any]) -> ScoredSamples:
+    mean, _ = compute_target_moments(totals)
+    return scored._replace(scores=np.zeros(scored.y.shape) + mean)
+
+
+def _tabulate_errors(scored: ScoredSamples) -> Tables:
+    return tabulate_errors(scored._replace(sample_weight=None)) if scored.y.ndim == 1 else {}
+
+
+def _describe_metrics(
+    totals: dict[Any, Any], of_mean: Any, overview: dict[str, Any], outputs: Outputs, target: str
 ) -> dict[str, Any]:
-    """Compute all the test set results that `report.html` displays."""
-    # The metrics and the feature importance take about equally long, so they run concurrently.
-    with warnings.catch_warnings(), ThreadPoolExecutor(1) as pool:
-        # Ignore warnings. `run_test_pass` has already warned about the data, and warnings from the
-        # bootstrap refits behind the error bands say nothing about the user's model.
-        warnings.simplefilter("ignore")
-        measured = pool.submit(_analyse_predictions, steps, tested, target)
-        importance = None
-        if tested.sample is not None and _has_one_target(steps, tested.scored):
-            importance = compute_feature_importance(steps, tested.sample, n_fitted)
-        return measured.result() | ({} if importance is None else {"drivers": importance})
-
-
-def _has_one_target(steps: FittedSteps, scored: ScoredSamples) -> bool:
-    return scored.y.ndim == 1 and (scored.scores.ndim == 1 or steps.is_classifier)
-
-
-def _analyse_predictions(steps: FittedSteps, tested: EvaluationData, target: str) -> dict[str, Any]:
-    scored = tested.scored
-    # Sort the rows by the model's output. `_count_by_threshold` and `_describe_errors` rely on this
-    # order, and metrics that sort internally, such as AUC, run faster.
-    if scored.scores.ndim == 1:
-        order = np.argsort(scored.scores)
-        scored = ScoredSamples._make(None if each is None else each[order] for each in scored)
-    metrics, baseline = _compare_with_baseline(steps, scored)
+    metrics, baseline = _compare_with_baseline(totals, of_mean, outputs)
     loss, is_worse = _compare_losses(metrics)
-    is_missing = pd.isna(tested.left_out)
-    quantity = _name_predicted_quantity(steps, target)
-    results: dict[str, Any] = {
+    unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
+    return {
         "target": target,
-        "answer": quantity,
-        "summary": _summarise(metrics, baseline, len(scored.y)),
+        "answer": _name_predicted_quantity(outputs.classes, target),
+        "summary": _summarise(metrics, baseline, totals["n_rows"]),
         "metrics": metrics,
         "constant": baseline,
-        "rows": len(scored.y),
-        "missing": int(is_missing.sum()),
-        "unknown": Counter(map(str, tested.left_out[~is_missing])).most_common(),
+        "rows": totals["n_rows"],
+        "missing": overview["missing"],
+        "unknown": unknown.most_common(),
         "loss": loss,
         "is_worse": is_worse,
-        "is_weighted": scored.sample_weight is not None,
     }
-    if not _has_one_target(steps, scored):
-        return results
-    if tested.groups is not None:
-        results["groups"] = _detect_biased_groups(tested.groups)
-    if tested.times is not None:
-        results["times"] = {"column": tested.time, **_average_by_period(tested.times)}
-    weight = np.ones(len(scored.y)) if scored.sample_weight is None else scored.sample_weight
-    predicted, actual = steps.compare(scored)
-    if not steps.is_classifier:
-        return results | {"errors": _describe_errors(predicted, actual)}
-    if len(steps.last.classes_) > 2:
-        return results | {"classes": _describe_classes(steps.last.classes_, scored, weight)}
-    has_probabilities = hasattr(steps.last, "predict_proba")
-    values = predicted if has_probabilities else scored.scores
-    results["thresholds"] = _count_by_threshold(values, actual, weight, has_probabilities)
-    if has_probabilities and 0.0 < actual.mean() < 1.0:
-        results["calibration"] = calibration_points(actual, predicted)
-    return results
 
 
-def _name_predicted_quantity(steps: FittedSteps, target: str) -> str:
+def _name_predicted_quantity(classes: NDArray[Any] | None, target: str) -> str:
     """Return the label of the predicted quantity, for use in captions and on axes."""
-    if not steps.is_classifier:
+    if classes is None:
         return target
-    classes = steps.last.classes_
     return f"{target} = {classes[1]}" if len(classes) == 2 else "correct predictions"
 
 
-def _compare_with_baseline(steps: FittedSteps, scored: ScoredSamples) -> tuple[list[Any], str]:
+def _compare_with_baseline(
+    totals: dict[Any, Any], of_mean: Any, outputs: Outputs
+) -> tuple[list[Any], str]:
     """Compare the model with the best constant prediction, which is the baseline.
 
-    Returns one row per metric (name, description, the model's value, the baseline's value) and a
-    description of the baseline.
+    ``totals`` is the model's result of `sum_metrics`. For a regressor, ``of_mean`` is the result
+    for always predicting the mean. Returns one row per metric (name, description, the model's
+    value, the baseline's value) and a description of the baseline.
     """
-    y, scores, weight, _ = scored
-    if steps.is_classifier:
-        classes = steps.last.classes_
-        own = classification_metrics(classes, *scored)
-        counts = np.bincount(np.searchsorted(classes, y), weight, len(classes)).astype(np.float64)
+    classes = outputs.classes
+    own = finish_metrics(totals, classes)
+    if classes is not None:
+        _, counts, _ = totals["by_class"]
         # The baseline predicts the same for every row, so one weighted row per class is enough to
         # compute its metrics.
         log_priors = np.log(np.maximum(counts / counts.sum(), np.finfo(float).eps))
@@ -148,15 +183,15 @@ def _compare_with_baseline(steps: FittedSteps, scored: ScoredSamples) -> tuple[l
         )
         baseline = classification_metrics(classes, classes, baseline_scores, counts)
         description = f"always {classes[counts.argmax()]}"
-        if not hasattr(steps.last, "predict_proba"):
+        if not outputs.has_probabilities:
             own = {name: value for name, value in own.items() if name not in _PROBABILITY_METRICS}
     else:
-        y = y.astype(np.float64)
-        mean = np.average(y, axis=0, weights=weight)
-        own = regression_metrics(y, scores, weight)
-        baseline = regression_metrics(y, np.zeros_like(y) + mean, weight)
+        mean, _ = compute_target_moments(totals)
+        baseline = finish_metrics(of_mean, None)
+        # The R2 of the mean is 0, and should not be displayed as a rounding error such as -2e-16.
+        baseline["r2"] = round(baseline["r2"], 9) + 0.0
         description = (
-            f"always the mean, {_format(float(mean))}" if y.ndim == 1 else "always the means"
+            f"always the mean, {_format(float(mean[0]))}" if len(mean) == 1 else "always the means"
         )
     rows = [[*_METRICS[name], own[name], baseline[name]] for name in _METRICS if name in own]
     return rows, description
@@ -257,65 +292,115 @@ def _average_by_period(by_hour: pd.DataFrame) -> dict[str, Any]:
 # -- thresholds, classes and errors -------------------------------------------------------------
 
 
-def _count_by_threshold(
-    values: Array, actual: Array, weight: Array, has_probabilities: bool
-) -> dict[str, Any]:
-    """For a range of thresholds, count the rows predicted positive and the true positives.
-
-    ``values`` holds the probabilities or decision function values in ascending order, and
-    ``actual`` the 0/1 labels. Besides the two counts, the result contains the thresholds tried, the
-    default threshold, the total weight of all rows, and the total weight of the positive rows.
-    """
-    thresholds = np.quantile(values, np.linspace(0.0, 1.0, 101))
-    thresholds = np.append(thresholds, np.linspace(0.01, 0.99, 99) if has_probabilities else 0.0)
-    thresholds = np.unique([float(f"{each:.3g}") for each in thresholds])
-    first = np.searchsorted(values, thresholds)
-
-    def count(weights: Array) -> Array:
-        """Return the total weight of the rows at or above each threshold."""
-        below = np.concatenate([[0.0], np.cumsum(weights)])
-        return np.asarray(below[-1] - below[first])
-
-    return {
-        "at": thresholds,
-        "flagged": count(weight),
-        "hits": count(weight * actual),
-        "all": weight.sum(),
-        "cases": (weight * actual).sum(),
-        "usual": 0.5 if has_probabilities else 0.0,
-    }
+def has_one_target(scored: ScoredSamples, outputs: Outputs) -> bool:
+    """Whether the model predicts a single target, which the plots require."""
+    return scored.y.ndim == 1 and (scored.scores.ndim == 1 or outputs.classes is not None)
 
 
-def _describe_classes(
-    classes: NDArray[Any], scored: ScoredSamples, weight: Array
-) -> dict[str, Any]:
-    """Return the confusion matrix, and per-class counts of true, predicted and correct labels."""
-    codes = np.searchsorted(classes, scored.y)
-    predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
-    true_positives, support, n_predicted = count_by_class(codes, predicted, weight, len(classes))
-    counts = np.maximum(support, n_predicted)
-    kept = np.argsort(-counts, kind="stable")[: min(_MAX_CLASSES, np.count_nonzero(counts))]
-    return {
-        "names": [str(name) for name in classes],
-        "kept": kept,
-        "counts": confusion_matrix(codes, predicted, labels=kept, sample_weight=weight),
-        "came": support,
-        "answered": n_predicted,
-        "hits": true_positives,
-    }
+def _compare_for_plots(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Array]:
+    """Like `Outputs.compare`, but a binary classifier without probabilities keeps its scores."""
+    predicted, actual = outputs.compare(scored)
+    keeps_scores = scored.scores.ndim == 1 and not outputs.has_probabilities
+    return scored.scores if keeps_scores else predicted, actual
 
 
-def _describe_errors(predicted: Array, actual: Array) -> dict[str, Any]:
-    """Return the data for two regression plots: actual versus predicted, and residual histogram."""
-    errors = actual - predicted
-    # The rows are already sorted by prediction, so equal slices of them are quantile bins.
-    parts = np.array_split(np.arange(len(errors)), min(20, len(errors)))
-    curve = [
-        [predicted[part].mean(), actual[part].mean(), *np.quantile(actual[part], [0.1, 0.9])]
-        for part in parts
+def _sample(scored: ScoredSamples, number: int, totals: dict[Any, Any], outputs: Outputs) -> Any:
+    """Return predicted and actual values of random rows, in a list that `Plan.sum` concatenates."""
+    if not has_one_target(scored, outputs):
+        return None
+    draws = np.random.default_rng([_SAMPLE_SEED, number]).random(len(scored.y))
+    sampled = scored.take(draws < _SAMPLE_ROWS / totals["n_rows"])
+    return [np.stack(_compare_for_plots(sampled, outputs))] if len(sampled.y) else None
+
+
+def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs) -> dict[str, Any]:
+    """Choose what the plots count: ranges of residuals, frequent classes, or thresholds."""
+    predicted, actual = np.concatenate(samples, axis=1)
+    if outputs.classes is None:
+        errors = actual - predicted
+        low, high = np.quantile(errors, [0.005, 0.995])
+        edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], 40)
+        parts = np.array_split(np.argsort(predicted, kind="stable"), min(20, len(errors)))
+        curve = [
+            [predicted[part].mean(), actual[part].mean(), *np.quantile(actual[part], [0.1, 0.9])]
+            for part in parts
+        ]
+        return {"edges": edges, "curve": np.array(curve)}
+    if len(outputs.classes) > 2:
+        counts = totals["by_class"][1:].max(axis=0)
+        n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
+        return {"kept": np.argsort(-counts, kind="stable")[:n_kept]}
+    quantiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
+    round_values = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
+    thresholds = np.unique([float(f"{each:.3g}") for each in np.append(quantiles, round_values)])
+    return {"thresholds": thresholds, "deciles": quantiles[10:100:10]}
+
+
+def _count_in_bins(scored: ScoredSamples, bins: Any, outputs: Outputs) -> dict[str, Any] | None:
+    if bins is None:
+        return None
+    classes, weight = outputs.classes, scored.weight
+    if classes is not None and len(classes) > 2:
+        # All classes that the confusion matrix omits share an extra row and column.
+        size = len(bins["kept"]) + 1
+        position = np.full(len(classes), size - 1)
+        position[bins["kept"]] = np.arange(size - 1)
+        rows = position[np.searchsorted(classes, scored.y)]
+        columns = position[compute_class_indices(classes, scored.scores, scored.predicted_labels)]
+        matrix = np.bincount(rows * size + columns, weight, size**2).reshape(size, size)
+        return {"confusion": matrix[:-1, :-1]}
+    predicted, actual = _compare_for_plots(scored, outputs)
+    if classes is None:
+        return {"residuals": np.histogram(actual - predicted, bins["edges"])[0]}
+    thresholds, deciles = bins["thresholds"], np.searchsorted(bins["deciles"], predicted)
+    n_reached = np.searchsorted(thresholds, predicted, side="right")
+    by_threshold = [
+        np.bincount(n_reached, w, len(thresholds) + 1) for w in (weight, weight * actual)
     ]
-    low, high = np.quantile(errors, [0.005, 0.995])
-    inside = errors[(errors >= low) & (errors <= high)]
-    counts, edges = np.histogram(inside, 40)
-    within = np.quantile(np.abs(errors), [0.5, 0.9])
-    return {"curve": curve, "counts": counts, "edges": edges, "within": within}
+    by_decile = [np.bincount(deciles, values, 10) for values in (None, predicted, actual)]
+    return {"by_threshold": np.array(by_threshold), "by_decile": np.array(by_decile)}
+
+
+def _add_plots(
+    results: dict[str, Any],
+    totals: dict[Any, Any],
+    bins: Any,
+    counts: Any,
+    within: Any,
+    overview: dict[str, Any],
+    outputs: Outputs,
+) -> dict[str, Any]:
+    if bins is None:
+        return results
+    plots: dict[str, Any] = {}
+    if "groups" in overview:
+        plots["groups"] = _detect_biased_groups(overview["groups"])
+    for column, by_hour in [*overview.get("times", {}).items()][:1]:
+        plots["times"] = {"column": column, **_average_by_period(by_hour)}
+    if outputs.classes is None:
+        plots["errors"] = bins | {"counts": counts["residuals"], "within": within[0]}
+    elif len(outputs.classes) > 2:
+        true_positives, support, n_predicted = totals["by_class"]
+        plots["classes"] = {
+            "names": [str(name) for name in outputs.classes],
+            "kept": bins["kept"],
+            "counts": counts["confusion"],
+            "came": support,
+            "answered": n_predicted,
+            "hits": true_positives,
+        }
+    else:
+        # The first entry counts all rows, and the others those at or above each threshold.
+        flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
+        plots["thresholds"] = {
+            "at": bins["thresholds"],
+            "flagged": flagged[1:],
+            "hits": hits[1:],
+            "all": flagged[0],
+            "cases": hits[0],
+            "usual": 0.5 if outputs.has_probabilities else 0.0,
+        }
+        n_rows, predicted, actual = counts["by_decile"][:, counts["by_decile"][0] > 0]
+        if outputs.has_probabilities and 0.0 < actual.sum() < n_rows.sum():
+            plots["calibration"] = np.column_stack([predicted / n_rows, actual / n_rows])
+    return results | plots

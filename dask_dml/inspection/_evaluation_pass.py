@@ -1,26 +1,25 @@
 """The single pass over the test set that a model report is based on.
 
-The pass collects the model's output for every row, and a random sample of the rows. It also sums
-the predictions and targets by category and by hour, for the error analysis. Each chunk, partition
-or slice of the test set (a "part") is processed separately.
+Each chunk, partition or slice of the test set (a "part") is processed separately. The pass applies
+the model to the part, samples its rows, and sums the predictions and targets by category and by
+hour. For lazy data, the analysis of these results runs on the workers too, in the same graph.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy, deepcopy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from operator import call
+from operator import call, getitem
 from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from dask.delayed import delayed
 from numpy.typing import NDArray
-from scipy.special import expit, softmax
 from sklearn.base import is_classifier
 from sklearn.utils import check_consistent_length
 
@@ -28,9 +27,8 @@ from dask_dml._base.runtime import Runtime
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.columns.category_codes import as_table
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.compute import run
 from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks
+from dask_dml._data.dask_arrays import align_row_chunks
 from dask_dml._data.dask_frames import open_blocks, unchanged
 from dask_dml._data.dtypes import (
     NUMBER,
@@ -51,14 +49,16 @@ from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
+from dask_dml.inspection._error_analysis import Outputs, analyse_predictions, has_one_target
 from dask_dml.metrics._evaluate import (
-    ScoredSamples,
     compute_scores,
     flatten_labels,
+    get_classes,
     predict_labels,
     score_rows,
 )
-from dask_dml.metrics._summary import compute_class_indices, is_known_class, unknown_classes_error
+from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
+from dask_dml.metrics._summary import is_known_class, unknown_classes_error
 
 _SAMPLE_ROWS, _SAMPLE_SEED = 5_000, 0x5A3B1E07
 # The model is applied to in-memory data in slices of this many rows, one per thread at a time.
@@ -84,6 +84,7 @@ class FittedSteps:
     def __init__(self, model: Any) -> None:
         *self.first, self.last = map(_copy_for_workers, iter_steps(model))
         self.is_classifier: bool = is_classifier(self.last)
+        self.outputs = Outputs(get_classes(self.last), hasattr(self.last, "predict_proba"))
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         encoder = getattr(self.first[0] if self.first else None, "_encoder", None)
         self._encoders = {each.column: each for each in getattr(encoder, "encoders", ())}
@@ -103,42 +104,6 @@ class FittedSteps:
         for step in self.first:
             X = step.transform(X)
         return X
-
-    def compute_outputs(self, scores: Array) -> Array:
-        """Convert raw predictions to probabilities; a regressor's predictions are only reshaped.
-
-        The result has shape (n, K). For binary classification, K is 1 and the column refers to the
-        positive class. If the classifier has no `predict_proba`, the predicted class gets 1 and the
-        others get 0.
-        """
-        if not self.is_classifier:
-            return scores.reshape(len(scores), -1)
-        is_binary, outputs = scores.ndim == 1, np.zeros((len(scores), *scores.shape[1:]))
-        if hasattr(self.last, "predict_proba"):
-            outputs[:] = expit(scores) if is_binary else softmax(scores, axis=1)
-        elif is_binary:
-            outputs[:] = scores > 0.0
-        else:
-            outputs[np.arange(len(scores)), scores.argmax(axis=1)] = 1.0
-        return outputs[:, None] if is_binary else outputs
-
-    def compare(self, scored: ScoredSamples) -> tuple[Array, Array]:
-        """Return a predicted and an actual value for each row.
-
-        If the model is well calibrated, the two have the same mean. They are:
-
-        - Regression: the prediction and the target.
-        - Two classes: the probability of the positive class, and the 0/1 label.
-        - Multiclass: the predicted class's probability, and 1 if that class is correct, else 0.
-        """
-        y, outputs = scored.y, self.compute_outputs(scored.scores)
-        if not self.is_classifier:
-            return outputs[:, 0], y.astype(np.float64)
-        classes = self.last.classes_
-        if len(classes) == 2:
-            return outputs[:, 0], (y == classes[1]).astype(np.float64)
-        predicted = compute_class_indices(classes, scored.scores, scored.predicted_labels)
-        return outputs[np.arange(len(y)), predicted], (classes[predicted] == y).astype(np.float64)
 
     def read_times(self, column: pd.Series[Any]) -> Any:
         """Return a column as timezone-naive datetimes, or None if it is not a datetime column."""
@@ -185,65 +150,102 @@ class EvaluationSample(NamedTuple):
     rebuild: Callable[[pd.DataFrame], Any]  # converts a table to the model's input type
 
 
-@dataclass(frozen=True)
-class EvaluationData:
-    """Everything that a report needs to know about the test set.
+class EvaluationData(NamedTuple):
+    """The results of `analyse_predictions`, and a sample of the rows for feature importance."""
 
-    - ``scored``: the targets, model outputs and weights of all rows that were not excluded.
-    - ``groups``: for each column, a table with one row per category. Its columns are the sums of
-      predictions, targets and so on that `SUMS` lists.
-    - ``time``: the name of the first datetime column, or "" if there is none.
-    - ``times``: a table of the same sums, with one row per hour of the ``time`` column.
-    - ``sample``: a random sample of the rows, for feature importance.
+    results: dict[str, Any]
+    sample: EvaluationSample | None
+
+
+@dataclass(frozen=True)
+class _GroupSums:
+    """A table with one row per category or hour, and the columns that `SUMS` lists.
+
+    The table is None if it would have more than ``max_rows`` rows. ``+`` merges two parts.
     """
 
-    scored: ScoredSamples
-    # These are the targets of the excluded rows: missing values, and classes unknown to the model.
-    left_out: NDArray[Any] = field(default_factory=lambda: np.empty(0))
-    groups: dict[str, pd.DataFrame] | None = None
-    time: str = ""
-    times: pd.DataFrame | None = None
-    sample: EvaluationSample | None = None
-
-
-class _Part(NamedTuple):
-    scored: ScoredSamples
-    groups: dict[str, pd.DataFrame | None]
-    times: dict[str, pd.DataFrame]
-    # Every row draws a random number, and the rows with the smallest numbers are sampled. These are
-    # the numbers of the rows in `table`.
-    ranks: Array
     table: pd.DataFrame | None
+    max_rows: float = np.inf
+
+    def __add__(self, other: _GroupSums) -> _GroupSums:
+        if self.table is None or other.table is None:
+            return _GroupSums(None)
+        table = pd.concat([self.table, other.table]).groupby(level=0).sum()
+        return replace(self, table=table if len(table) <= self.max_rows else None)
+
+
+@dataclass(frozen=True)
+class _SampledRows:
+    """The rows that drew the smallest random numbers (``ranks``). ``+`` merges two parts."""
+
+    ranks: Array
+    table: pd.DataFrame
     y: NDArray[Any]
     like: Any  # the first row, as an example of the model's input type
 
+    def __add__(self, other: _SampledRows) -> _SampledRows:
+        ranks, y = np.append(self.ranks, other.ranks), np.concatenate([self.y, other.y])
+        # The sample stays in random order, so that any prefix of it is a random sample too.
+        kept = np.argsort(ranks)[:_SAMPLE_ROWS]
+        table = pd.concat([self.table, other.table], ignore_index=True)
+        return _SampledRows(ranks[kept], table.iloc[kept], y[kept], self.like)
 
-# What `_test_part` returns for one chunk of the test set: the chunk's results (None if all its rows
-# were excluded), and the targets of the excluded rows.
-_Outcome = tuple[_Part | None, NDArray[Any]]
+
+# What `_test_part` returns for one part of the test set: its scored rows (None if all of them were
+# excluded), and a summary that can be added to those of other parts.
+_Outcome = tuple[ScoredSamples | None, dict[str, Any]]
 
 
-def run_test_pass(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> EvaluationData:
+def run_test_pass(
+    model: Any, X: Any, y: Any = None, sample_weight: Any = None, target_name: str = "y"
+) -> EvaluationData:
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
-    # In federated data, the features must stay with their parties. Only the model's outputs are
-    # collected, without any sums by category or sample of rows.
-    if hasattr(opened.dataset, "owners"):
-        return EvaluationData(score_rows(model, opened.dataset, y, sample_weight))
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
-    target, weight = opened.target_and_weight(model)
-    steps, names = FittedSteps(model), _get_column_names(opened)
+    steps, names, plan = FittedSteps(model), _get_column_names(opened), Plan()
     test = partial(_test_part, steps, names)
-    outcomes = [*(_test_lazy if opened.is_lazy else _test_local)(test, opened, target, weight)]
-    parts = [part for part, _ in outcomes if part is not None]
-    left_out = np.concatenate([np.empty(0, object), *(labels for _, labels in outcomes)])
-    if parts:
-        return replace(_join(names, parts), left_out=left_out)
-    if len(unknown := left_out[pd.notna(left_out)]):
-        raise unknown_classes_error(steps.last.classes_, unknown)
-    raise DataError("X has no rows with a target: pass a test set whose y is known")
+    outcomes: list[Any]
+    if hasattr(opened.dataset, "owners"):
+        # In federated data, the features must stay with their parties. Only the model's outputs are
+        # collected, without any sums by category or sample of rows.
+        scored = score_rows(model, opened.dataset, y, sample_weight)
+        outcomes, weight = [(scored, {"missing": 0, "unknown": {}})], scored.sample_weight
+    else:
+        target, weight = opened.target_and_weight(model)
+        if opened.is_lazy:
+            plan = GraphPlan()
+            outcomes = _test_lazy(plan, test, opened, target, weight)
+        else:
+            outcomes = [*_test_local(test, opened, target, weight)]
+    blocks, summary = plan.map(getitem, outcomes, 0), plan.sum(plan.map(getitem, outcomes, 1))
+    overview = plan.call(_unwrap_tables, summary)
+    results = analyse_predictions(plan, blocks, steps.outputs, overview, target_name)
+    results, sample = plan.compute(plan.call(_finish, results, summary, steps.outputs, names))
+    return EvaluationData(results | {"is_weighted": weight is not None}, sample)
+
+
+def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
+    """Return the overview that `analyse_predictions` takes."""
+    overview = {name: summary[name] for name in ("missing", "unknown")}
+    for name in summary.keys() & {"groups", "times"}:
+        tables = {column: sums.table for column, sums in summary[name].items()}
+        overview[name] = {column: table for column, table in tables.items() if table is not None}
+    return overview
+
+
+def _finish(
+    results: dict[str, Any] | None, summary: dict[str, Any], outputs: Outputs, names: list[Any]
+) -> tuple[dict[str, Any], EvaluationSample | None]:
+    if results is None:
+        if outputs.classes is not None and summary["unknown"]:
+            raise unknown_classes_error(outputs.classes, np.array([*summary["unknown"]], object))
+        raise DataError("X has no rows with a target: pass a test set whose y is known")
+    if (rows := summary.get("sample")) is None:
+        return results, None
+    rebuild = partial(_from_table, like=rows.like, names=names)
+    return results, EvaluationSample(rows.table.reset_index(drop=True), rows.y, rebuild)
 
 
 def _get_column_names(rows: Rows) -> list[Any]:
@@ -261,7 +263,7 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
     check_consistent_length(X, y, weight)
-    starts = range(0, len(y), _PART_ROWS)
+    starts = range(0, max(len(y), 1), _PART_ROWS)
 
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
@@ -273,19 +275,16 @@ def _test_local(test: Any, rows: Rows, y: Any, weight: Any) -> Iterator[_Outcome
         yield from pool.map(test_from, starts)
 
 
-def _test_lazy(test: Any, rows: Rows, y: Any, weight: Any) -> list[_Outcome]:
+def _test_lazy(plan: GraphPlan, test: Any, rows: Rows, y: Any, weight: Any) -> list[Any]:
     X = rows.X if rows.dataset is None else rows.dataset.X
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
-    columns = [chunks.ravel() for chunks in delayed_chunks(*arrays.values())]
-    chunks = dict(zip(arrays, columns, strict=True))
+    chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])
     # The model is a task of its own, so that it is sent to each worker only once.
-    shared = delayed(unchanged, pure=False)(partial(test, n_parts))
-    apply = delayed(call, pure=False)
+    shared = plan.call(unchanged, partial(test, n_parts))
     weights = chunks.get("sample_weight", [None] * n_parts)
     parts = zip(chunks["X"], chunks["y"], weights, strict=True)
-    tasks = [apply(shared, number, *part) for number, part in enumerate(parts)]
-    return run(tasks, is_local=False)
+    return [plan.call(call, shared, number, *part) for number, part in enumerate(parts)]
 
 
 def _test_part(
@@ -299,33 +298,33 @@ def _test_part(
 ) -> _Outcome:
     """Apply the model to one chunk of the test set, sum the results by category, and sample rows.
 
-    Rows whose target is missing or is an unknown class are excluded. Returns a pair: the results as
-    a `_Part` (None if no rows remain), and the targets of the excluded rows. ``number`` identifies
-    the chunk, and seeds the random sampling.
+    Rows whose target is missing or is an unknown class are excluded. ``number`` identifies the
+    chunk, and seeds the random sampling.
     """
     y = flatten_labels(steps.last, y)
     is_missing = pd.isna(y)
     is_known = ~(is_missing if y.ndim == 1 else is_missing.any(axis=1))
     if steps.is_classifier and y.ndim == 1 and len(steps.last.classes_) > 1:
         is_known &= is_known_class(steps.last.classes_, y)
-    excluded = y[~is_known] if y.ndim == 1 else np.full((~is_known).sum(), np.nan)
-    if len(excluded):
+    unknown = y[~is_known & ~is_missing].tolist() if y.ndim == 1 else []
+    summary = {"missing": int((~is_known).sum()) - len(unknown), "unknown": Counter(unknown)}
+    if not is_known.all():
         X, y = safe_indexing(X, is_known), y[is_known]
         weight = None if weight is None else weight[is_known]
     if not len(y):
-        return None, excluded
+        return None, summary
     # Attach column names to the block. Without names, the model would convert it to a dense matrix.
     if type(X) is CategoricalBlock:
         X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
     scores = np.asarray(compute_scores(steps.last, encoded))
     scored = ScoredSamples(y, scores, weight, predict_labels(steps.last, encoded))
-    table = None if y.ndim > 1 else _as_table(X, names)
-    groups: dict[str, pd.DataFrame | None] = {}
-    times: dict[str, pd.DataFrame] = {}
+    table = _as_table(X, names) if has_one_target(scored, steps.outputs) else None
     if table is None:
-        return _Part(scored, groups, times, np.empty(0), None, y, None), excluded
-    predicted, actual = steps.compare(scored)
+        return scored, summary
+    groups: dict[str, _GroupSums] = {}
+    times: dict[str, _GroupSums] = {}
+    predicted, actual = steps.outputs.compare(scored)
     terms = [predicted, actual, (predicted - actual) ** 2]
     add = partial(
         _sum_by_code, [None, weight, *(t if weight is None else weight * t for t in terms)]
@@ -337,10 +336,10 @@ def _test_part(
         if hours is not None:
             if not times:
                 distinct_hours, codes = np.unique(hours.astype("M8[h]"), return_inverse=True)
-                times[str(name)] = add(codes, distinct_hours)
+                times[str(name)] = _GroupSums(add(codes, distinct_hours))
             continue
         if name in chosen:
-            groups[str(name)] = _sum_by_category(column, add)
+            groups[str(name)] = _GroupSums(_sum_by_category(column, add), _MAX_CATEGORIES + 1)
     # Each row gets a random key, and the rows with the smallest keys across all chunks form a
     # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
     # such as 0, and with the same seed the keys could equal the data's first column.
@@ -348,7 +347,8 @@ def _test_part(
     n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
     kept = np.argsort(ranks)[:n_kept]
     like, table = safe_indexing(X, slice(1)), table[chosen].iloc[kept]
-    return _Part(scored, groups, times, ranks[kept], table, y[kept], like), excluded
+    sample = _SampledRows(ranks[kept], table, y[kept], like)
+    return scored, summary | {"groups": groups, "times": times, "sample": sample}
 
 
 def _sum_by_category(column: pd.Series[Any], add: Any) -> pd.DataFrame | None:
@@ -376,33 +376,7 @@ def _sum_by_code(terms: Sequence[Array | None], codes: Any, names: Any) -> pd.Da
         name: np.bincount(codes, values, len(names))
         for name, values in zip(SUMS, terms, strict=True)
     }
-    return pd.DataFrame(sums, index=pd.Index(names))
-
-
-def _join(names: Sequence[Any], parts: Sequence[_Part]) -> EvaluationData:
-    columns = zip(*(part.scored for part in parts), strict=True)
-    scored = ScoredSamples._make(None if c[0] is None else np.concatenate(c) for c in columns)
-    if any(part.table is None for part in parts):
-        return EvaluationData(scored)
-    groups = {}
-    for name in parts[0].groups:
-        part_sums = [part.groups.get(name) for part in parts]
-        if all(sums is not None for sums in part_sums):
-            groups[name] = pd.concat(part_sums).groupby(level=0).sum()
-    time = next(iter(parts[0].times), "")
-    times = [part.times[time] for part in parts if time in part.times]
-    by_hour = pd.concat(times).groupby(level=0).sum() if times else None
-    ranks = np.concatenate([part.ranks for part in parts])
-    # The sample stays in random order, so that any prefix of it is a random sample too.
-    kept = np.argsort(ranks)[:_SAMPLE_ROWS]
-    table = pd.concat([part.table for part in parts], ignore_index=True)
-    rebuild = partial(_from_table, like=parts[0].like, names=names)
-    sample = EvaluationSample(
-        table.iloc[kept].reset_index(drop=True),
-        np.concatenate([part.y for part in parts])[kept],
-        rebuild,
-    )
-    return EvaluationData(scored, groups=groups, time=time, times=by_hour, sample=sample)
+    return pd.DataFrame(sums, index=pd.Index(names)).groupby(level=0).sum()
 
 
 # -- conversion to and from DataFrames ----------------------------------------------------------
@@ -411,7 +385,7 @@ def _join(names: Sequence[Any], parts: Sequence[_Part]) -> EvaluationData:
 def _as_table(X: Any, names: Any) -> Any:
     """Convert a block to a DataFrame with its original columns, before any one-hot encoding.
 
-    Returns None if the block is a matrix with too many columns.
+    Returns None if the block holds images, or is a matrix with too many columns.
     """
     if isinstance(X, pd.DataFrame):
         return X
@@ -419,7 +393,7 @@ def _as_table(X: Any, names: Any) -> Any:
         return pd.DataFrame({names[0]: X})
     if isinstance(X, CategoricalBlock):
         return as_table(X, names)
-    if X.shape[1] > _MAX_COLUMNS:
+    if X.ndim > 2 or X.shape[1] > _MAX_COLUMNS:
         return None
     return pd.DataFrame(as_dense(X), columns=names)
 

@@ -102,7 +102,7 @@ def _compute_permutation_importance(
     """
     table, y = sample.table[:_SHUFFLED_ROWS], sample.y[:_SHUFFLED_ROWS]
     if table.shape[1] > _MAX_SHUFFLED:
-        predicted = steps.compute_outputs(_score(steps, sample, table))[:, 0]
+        predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
         strengths = [_correlate(table[name], predicted) for name in table]
         order = np.argsort(strengths)[: -_MAX_SHUFFLED - 1 : -1]
     else:
@@ -228,7 +228,7 @@ def _select_strongest(
     base = sample.table[: min(_SCREENING_ROWS // len(rows), _EFFECT_ROWS)]
     table = base.take(np.tile(np.arange(len(base)), len(rows))).reset_index(drop=True)
     table[name] = sample.table[name].take(rows.repeat(len(base))).reset_index(drop=True)
-    outputs = steps.compute_outputs(_score(steps, sample, table))
+    outputs = steps.outputs.convert(_score(steps, sample, table))
     means = outputs.reshape(len(rows), len(base), -1).mean(axis=1)
     strengths = np.abs(means - np.average(means, axis=0, weights=counts)).sum(axis=1)
     strengths[0] = np.inf
@@ -278,7 +278,7 @@ def _compute_partial_dependence(
     encoded = steps.encode(sample.rebuild(table))
 
     def average(last: Any) -> Array:
-        outputs = steps.compute_outputs(np.asarray(compute_scores(last, encoded)))
+        outputs = steps.outputs.convert(np.asarray(compute_scores(last, encoded)))
         return np.asarray(outputs.reshape(n_points, len(base), -1).mean(axis=1))
 
     means = average(steps.last)

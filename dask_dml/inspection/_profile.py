@@ -1,15 +1,14 @@
-"""Dataset profiles, detection of outlier blocks, and drift between two datasets."""
+"""Profiles of tables and datasets, and detection of outlier blocks."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from os import PathLike
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from scipy.special import chdtrc
 
 from dask_dml._data.block_statistics import (
     RANKS,
@@ -21,34 +20,33 @@ from dask_dml._data.block_statistics import (
 )
 from dask_dml._data.dataset import open_dataset
 from dask_dml._data.inputs import open_rows
-from dask_dml._data.io.file_schema import shorten_list
 from dask_dml._data.io.write_dataset import read_rows
 from dask_dml._matrix.statistics import (
     ColumnStatistics,
-    Quantiles,
     indicator_statistics,
 )
 from dask_dml._utils.display import Printed
-from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml._utils.paths import without_secrets
+from dask_dml.errors import IncompatibleError
+from dask_dml.inspection._column_plots import plot_columns
+from dask_dml.inspection._effects import (
+    COHEN,
+    Effect,
+    mean_difference,
+    proportion_difference,
+)
+from dask_dml.inspection._raw_columns import RawColumn, is_raw_table, read_raw_table
 
-SEVERITIES = np.array(["none", "small", "moderate", "large"], dtype=object)
-# The effect sizes from which a difference is rated "small", "moderate" and "large". They apply to
-# standardised mean differences and to Cohen's h (Cohen 1988, where "moderate" is called "medium").
-COHEN = (0.2, 0.5, 0.8)
-# The values from which a population stability index is rated "small", "moderate" and "large"
-# (Siddiqi 2006). The first two are equal because this index is never rated "small".
-STABILITY = (0.1, 0.1, 0.25)
-# This is the family-wise error rate: the probability of any false positive in a whole profile or
-# comparison.
-SIGNIFICANCE = 0.01
-# A relative difference between two means below this value is treated as rounding error.
-_ROUNDING = 4.0 * np.finfo(np.float64).eps
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_N_CATEGORIES, _N_PLOTTED = 10, 12
+_NUMBER = RawColumn("number")
 _QUANTILES = [f"{100 * rank:g}%" for rank in RANKS[SHOWN_RANKS]]
 
 
 class Profile(Printed):
-    """Summary statistics of a dataset, as returned by `profile`.
+    """Summary statistics of a table or dataset, as returned by `profile`.
 
     Attributes
     ----------
@@ -59,8 +57,15 @@ class Profile(Printed):
         One row per column of X. ``count``, ``missing`` and ``infinite`` are the numbers of
         non-missing, NaN and infinite values. ``mean``, ``variance``, ``std``, ``min`` and ``max``
         describe the finite values, and the quantiles ``1%`` to ``99%`` the non-missing values.
+        For a table that has more than floats, ``kind`` is "number", "category", "time", "id" (a
+        sequential identifier), "text" (hardly any repeated values) or "empty".
+    categories : DataFrame or None
+        The ``count`` and ``fraction`` of the ten most frequent values of each categorical column,
+        indexed by (column name, category).
+    times : DataFrame or None
+        The ``first``, ``mean`` and ``last`` time of each column of times, in its own time zone.
     blocks : DataFrame
-        The same statistics for each row block, indexed by (block number, column name).
+        The statistics of ``columns`` for each row block, indexed by (block number, column name).
     class_counts : DataFrame or None
         Number of samples of each class, with one row per row block and one column per class. It is
         None unless y holds labels or at most 1,000 distinct integers.
@@ -114,7 +119,9 @@ class Profile(Printed):
         features: Columns,
         response: Columns | None = None,
         class_counts: pd.DataFrame | None = None,
+        raw_columns: Mapping[str, RawColumn] | None = None,
     ) -> None:
+        self._raw_columns = raw_columns or {}
         self.source, self.features, self.response = source, features, response
         self.n_rows = int((features.statistics.count + features.statistics.missing)[0])
         n_blocks = len(features.blocks)
@@ -133,13 +140,51 @@ class Profile(Printed):
             shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
             self.class_fractions = pd.DataFrame(shares, all_and_each, class_counts.columns)
         self.outliers = _detect_outliers(features, response, class_counts)
+        self.categories, self.times = self._list_categories(), self._list_times()
+        if raw_columns:
+            others = [name for name, column in raw_columns.items() if column.family != "number"]
+            for table in (self.columns, self.blocks):
+                table.loc[table.index.get_level_values("column").isin(others), "mean":] = np.nan
+            self.columns.insert(0, "kind", [column.kind for column in raw_columns.values()])
+
+    def get_raw_column(self, name: str) -> RawColumn:
+        """Return the kind, categories or times of a column, for use by `compare`."""
+        return self._raw_columns.get(name) or _NUMBER
+
+    def _list_categories(self) -> pd.DataFrame | None:
+        tables = {
+            name: pd.DataFrame({"count": top, "fraction": top / self.n_rows})
+            for name, column in self._raw_columns.items()
+            if column.kind == "category"
+            for top in [column.counts.iloc[:_N_CATEGORIES]]
+        }
+        return pd.concat(tables, names=["column", "category"]) if tables else None
+
+    def _list_times(self) -> pd.DataFrame | None:
+        days = {name: c.days for name, c in self._raw_columns.items() if c.kind == "time"}
+        seconds = 86_400 * np.array([(d.minimum, d.mean, d.maximum) for d in days.values()])
+        times, names = seconds.round().astype("M8[s]"), pd.Index([*days], name="column")
+        return pd.DataFrame(times, names, ["first", "mean", "last"]) if days else None
+
+    def plot(self, columns: Sequence[str] | None = None) -> Figure:
+        """Draw the distribution of some columns, by default of the first twelve.
+
+        Numbers are drawn from their 1st to their 99th percentile.
+
+        Raises
+        ------
+        ModuleNotFoundError
+            If matplotlib is not installed.
+        """
+        names = self.features.names[:_N_PLOTTED] if columns is None else columns
+        return plot_columns({"": self}, {name: name for name in names})
 
     def _parts(self) -> list[str | pd.DataFrame]:
         head = (
             f"{self.source}: {self.n_rows:,} rows x {len(self.features.names):,} columns "
             f"in {len(self.features.blocks):,} row blocks"
         )
-        tables = (self.columns, self.class_fractions, self.target)
+        tables = (self.columns, self.categories, self.times, self.class_fractions, self.target)
         words = self.outliers["words"][: self._max_rows].tolist()
         if len(words) < len(self.outliers):
             words.append(f"... and {len(self.outliers) - len(words):,} more in .outliers")
@@ -151,13 +196,14 @@ class Profile(Printed):
 
 
 def profile(data: Any) -> Profile:
-    """Compute statistics of a dataset in one pass over it.
+    """Compute statistics of a table or dataset.
 
     Parameters
     ----------
-    data : Dataset, str, Path, zarr store, ndarray, sparse matrix, dask array or DataFrame
-        A dataset in any layout, the location of one, or an array or DataFrame of features. Values
-        may be missing (NaN) or infinite. Sample weights are ignored.
+    data : DataFrame, files, Dataset, path, URL, zarr store, ndarray, sparse matrix or dask array
+        A raw table, as a pandas, polars or Dask DataFrame or as CSV or Parquet files; a dataset in
+        any layout, or its location; or an array of features. Values may be missing or infinite.
+        A table's columns are read as `TableVectorizer` reads them. Sample weights are ignored.
 
     Returns
     -------
@@ -166,7 +212,7 @@ def profile(data: Any) -> Profile:
     Raises
     ------
     DataError
-        If an array or DataFrame is not 2-D, is empty, is not numeric or has duplicate column names.
+        If the data is not 2-D, is empty or has duplicate column names, or an array is not numeric.
     IncompatibleError
         If the dataset is federated, that is, joined from the stores of several parties.
     StoreError
@@ -176,7 +222,7 @@ def profile(data: Any) -> Profile:
     -----
     Each block is read once, by the workers of the current client or, without one, by threads.
     In-memory data is always processed by threads in this process. Blocks are never concatenated. A
-    dask array or DataFrame with unknown chunk sizes is computed twice.
+    dask DataFrame, files, and a dask array with unknown chunk sizes are read twice.
 
     The statistics of one-hot encoded columns are computed directly from the category codes. A row
     with a missing category counts as missing in all the one-hot columns of that feature.
@@ -192,14 +238,16 @@ def profile(data: Any) -> Profile:
     x0          3        0   3.0
     x1          2        1   6.0
     """
-    rows = open_rows(data, argument="data")
+    rows = open_rows(data, argument="data", reads_files=True)
     dataset = rows.dataset
     if dataset is None and np.ndim(rows.X) == 0:
         dataset = open_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
-        given = read_rows(data, "data")
+        numbers, raw_columns = read_raw_table(rows.X) if is_raw_table(rows.X) else (rows.X, None)
+        given = read_rows(numbers, "data")
         columns = summarise(given.X, given.names, given.is_local)
-        return Profile(type(data).__name__, columns)
+        source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
+        return Profile(source, columns, raw_columns=raw_columns)
     owners = getattr(dataset, "owners", ())
     if hasattr(dataset, "parts") or any(owner.is_pinned for owner in owners):
         raise IncompatibleError(
@@ -325,269 +373,3 @@ def _describe(row: Any) -> str:
             f"{side} the {row.rest:.4g} of the rest"
         )
     return f"block {row.block}: {description}"
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class Drift(Printed):
-    """The differences between an old and a new dataset, as returned by `compare`.
-
-    Attributes
-    ----------
-    old, new : str
-        Locations of the data.
-    columns : DataFrame
-        One row per column of the data, largest drift first. Columns present in only one dataset
-        come first, marked "only in old" or "only in new". The statistics are:
-
-        - ``mean_difference``: new mean minus old mean, divided by the square root of the average of
-          the two variances.
-        - ``variance_ratio``: new variance divided by old variance.
-        - ``missing_change``: new minus old fraction of missing values.
-        - ``missing_effect``: Cohen's h of those two fractions.
-        - ``stability_index``, ``verdict``: see Notes.
-    target : DataFrame or None
-        For class labels, one row per class with its ``old`` and ``new`` proportion, ``effect``
-        (Cohen's h) and ``verdict``. For a numeric target, one row with the same statistics as
-        `columns`. None if either dataset has no target, or if only one target is numeric.
-
-    Notes
-    -----
-    A column's verdict is the most severe rating of these three statistics:
-
-    - ``mean_difference`` and ``missing_effect`` are "small" from an absolute value of 0.2,
-      "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, where "moderate" is called "medium").
-    - ``stability_index``, the population stability index, is "moderate" from 0.1 and "large" from
-      0.25 (Siddiqi 2006).
-
-    A difference that is not significant at the 1 % level after Bonferroni correction is rated
-    "none".
-
-    The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
-    the old data. These fractions are derived from the quantiles in the profiles, and inherit their
-    approximation error.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> import dask_dml as dml
-    >>> old = np.random.default_rng(0).normal(size=(1000, 2))
-    >>> drift = dml.compare(old, old + [0.0, 1.0])
-    >>> round(float(drift.columns.loc["x1", "mean_difference"]), 1)
-    1.0
-    """
-
-    old: str
-    new: str
-    columns: pd.DataFrame
-    target: pd.DataFrame | None
-
-    def _parts(self) -> list[str | pd.DataFrame]:
-        counts = self.columns["verdict"].value_counts()
-        verdicts = ", ".join(f"{n:,} {verdict}" for verdict, n in counts.items())
-        head = f"{self.new} compared with {self.old}, column drift: {verdicts}"
-        target: list[str | pd.DataFrame] = [] if self.target is None else ["target", self.target]
-        return [head, self.columns, *target]
-
-
-def compare(old: Any, new: Any) -> Drift:
-    """Measure how the columns and the target have drifted from an old dataset to a new one.
-
-    Parameters
-    ----------
-    old, new : Profile, or anything that `profile` takes
-        Columns are matched by name, in any order.
-
-    Returns
-    -------
-    Drift
-
-    Raises
-    ------
-    DataError
-        If the datasets have no column in common, or one of them cannot be profiled.
-    StoreError
-        If there is no dataset at a given location.
-
-    See Also
-    --------
-    dask_dml.compare_models : Compare models by cross-validation.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> import dask_dml as dml
-    >>> old = np.random.default_rng(0).normal(size=(1000, 2))
-    >>> dml.compare(old, old + [0.0, 1.0]).columns["verdict"].to_dict()
-    {'x1': 'large', 'x0': 'none'}
-    """
-    before, after = (each if isinstance(each, Profile) else profile(each) for each in (old, new))
-    return Drift(
-        before.source,
-        after.source,
-        _column_drift(before.features, after.features),
-        _target_drift(before, after),
-    )
-
-
-def _column_drift(old: Columns, new: Columns) -> pd.DataFrame:
-    shared = {*old.names} & {*new.names}
-    common = [name for name in old.names if name in shared]
-    if not common:
-        raise DataError(
-            f"old and new have no column in common: old has {shorten_list(old.names)}, new has "
-            f"{shorten_list(new.names)}"
-        )
-    table = _drift(old.select(common), new.select(common))
-    only = {name: "only in old" for name in old.names if name not in shared}
-    only |= {name: "only in new" for name in new.names if name not in shared}
-    alone = pd.DataFrame({"verdict": only.values()}, index=pd.Index(only, dtype=object))
-    return pd.concat([alone, table])[table.columns].rename_axis("column") if only else table
-
-
-def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
-    if old.response is not None and new.response is not None:
-        # The two targets are compared even if their names differ.
-        return _drift(old.response, new.response)
-    if old.class_counts is None or new.class_counts is None:
-        return None
-    pair = [old.class_counts.sum(), new.class_counts.sum()]
-    counts = pd.concat(pair, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
-    proportions = [
-        indicator_statistics(k.to_numpy(), np.full(len(k), k.sum())) for _, k in counts.items()
-    ]
-    effect = proportion_difference(*proportions)
-    table = pd.DataFrame(
-        {
-            "old": proportions[0].mean,
-            "new": proportions[1].mean,
-            "effect": effect.size,
-            "verdict": SEVERITIES[effect.severities(COHEN, len(counts))],
-        },
-        index=counts.index.rename("class"),
-    )
-    return table.sort_values("effect", key=np.abs, ascending=False)
-
-
-def _drift(old: Columns, new: Columns) -> pd.DataFrame:
-    """Return the `Drift.columns` table for two datasets that have the same columns."""
-    before, after = old.statistics, new.statistics
-    missing_before, missing_after = before.missingness, after.missingness
-    mean = mean_difference(before, after)
-    missing = proportion_difference(missing_before, missing_after)
-    index = _measure_stability(old.quantiles, new.quantiles)
-    n_comparisons = 3 * len(old.names)
-    severity = np.max(
-        [
-            effect.severities(thresholds, n_comparisons)
-            for effect, thresholds in ((mean, COHEN), (missing, COHEN), (index, STABILITY))
-        ],
-        axis=0,
-    )
-    with np.errstate(divide="ignore", invalid="ignore"):
-        ratio = after.sample_variance / before.sample_variance
-    table = pd.DataFrame(
-        {
-            "mean_difference": mean.size,
-            "variance_ratio": ratio,
-            "missing_change": missing_after.mean - missing_before.mean,
-            "missing_effect": missing.size,
-            "stability_index": index.size,
-            "verdict": SEVERITIES[severity],
-        },
-        index=pd.Index(old.names, name="column"),
-    )
-    sizes = np.abs(np.nan_to_num([mean.size, missing.size, index.size], nan=0.0)).max(axis=0)
-    return table.iloc[np.lexsort((-sizes, -severity))]
-
-
-def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
-    """Return each column's population stability index, binned by the deciles of the old data."""
-    indices = []
-    for j, deciles in enumerate(old.values[20:-1:20].T):
-        edges = np.append(np.unique(deciles), np.inf)
-        bins = [
-            np.diff(np.searchsorted(each.values[1:, j], edges, side="right"), prepend=0)
-            * (each.n_values[j] / (len(each.values) - 1))
-            for each in (old, new)
-        ]
-        indices.append(stability_index(*bins))
-    return Effect(*np.transpose(indices))
-
-
-class Effect(NamedTuple):
-    """Effect sizes and upper bounds on their p-values, as arrays of the same shape."""
-
-    size: Array
-    p_value: Array
-
-    def severities(self, thresholds: tuple[float, ...], n_comparisons: int) -> NDArray[np.intp]:
-        """Rate each effect from 0 ("none") to 3 ("large"), as an index into `SEVERITIES`.
-
-        An effect that is not significant after Bonferroni correction is rated 0.
-        """
-        severity = np.digitize(np.abs(np.nan_to_num(self.size, nan=0.0)), thresholds)
-        return np.where(self.p_value * n_comparisons <= SIGNIFICANCE, severity, 0)
-
-
-def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return each column's standardised mean difference, ``other`` minus ``one``, and its p-value.
-
-    The difference is divided by the square root of the average of the two variances (Austin 2009).
-    """
-    difference, p_value = _compare_means(one, other)
-    variances = np.array([one.sample_variance, other.sample_variance])
-    counted = ~np.isnan(variances)
-    with np.errstate(divide="ignore", invalid="ignore"):
-        spread = np.sqrt(np.where(counted, variances, 0.0).sum(axis=0) / counted.sum(axis=0))
-        return Effect(np.where(difference == 0.0, 0.0, difference / spread), p_value)
-
-
-def proportion_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
-    """Return Cohen's h of each column, 2 arcsin(sqrt(q)) - 2 arcsin(sqrt(p)), and its p-value.
-
-    p is the mean of a 0/1 column in ``one``, and q is the mean of the same column in ``other``.
-    """
-    difference, p_value = _compare_means(one, other)
-    # A mean outside [0, 1] is not a proportion, and gives NaN here.
-    with np.errstate(invalid="ignore"):
-        angles = 2.0 * (np.arcsin(np.sqrt(other.mean)) - np.arcsin(np.sqrt(one.mean)))
-    return Effect(np.where(difference == 0.0, 0.0, angles), p_value)
-
-
-def stability_index(k_one: Array, k_other: Array) -> tuple[float, float]:
-    """Return the population stability index of two histograms with the same bins, and its p-value.
-
-    The index is the sum over the bins of (b - a) ln(b / a), where a and b are the fractions of rows
-    in the bin (Siddiqi 2006). An empty bin counts as half a row. Without drift, the index divided
-    by 1 / n_one + 1 / n_other is approximately chi-squared distributed with (bins - 1) degrees of
-    freedom (Yurdakul 2018). If either histogram is empty, the index is NaN and the p-value is 1.
-    """
-    n_one, n_other = k_one.sum(), k_other.sum()
-    if not (n_one and n_other):
-        return float("nan"), 1.0
-    a, b = np.maximum(k_one, 0.5) / n_one, np.maximum(k_other, 0.5) / n_other
-    index = float(np.sum((b - a) * np.log(b / a)))
-    if len(k_one) < 2:
-        return index, 1.0
-    return index, float(chdtrc(len(k_one) - 1, index / (1.0 / n_one + 1.0 / n_other)))
-
-
-def _compare_means(one: ColumnStatistics, other: ColumnStatistics) -> tuple[Array, Array]:
-    """Return the difference between the means of two samples, and an upper bound on its p-value.
-
-    The bound is Bernstein's inequality (Boucheron, Lugosi & Massart 2013, section 2.8). It assumes
-    no particular distribution, and uses only the observed variance and the largest deviation from
-    the mean (``reach``). Student's t-test would give false positives on small samples of rare
-    binary features or of heavy-tailed data.
-    """
-    both = one + other
-    has_values = (one.n_finite > 0) & (other.n_finite > 0)
-    noise = _ROUNDING * np.maximum(np.abs(one.mean), np.abs(other.mean))
-    difference = other.mean - one.mean
-    difference = np.where(has_values & (np.abs(difference) > noise), difference, 0.0)
-    reach = np.maximum(both.maximum - both.mean, both.mean - both.minimum)
-    with np.errstate(divide="ignore", invalid="ignore"):
-        spread = both.variance * (1.0 / one.n_finite + 1.0 / other.n_finite)
-        step = reach / np.minimum(one.n_finite, other.n_finite)
-        exponent = difference**2 / (2.0 * (spread + step * np.abs(difference) / 3.0))
-    return difference, np.where(difference == 0.0, 1.0, np.minimum(2.0 * np.exp(-exponent), 1.0))

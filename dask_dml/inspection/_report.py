@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import os
 import time
+import warnings
+from dataclasses import dataclass
 from importlib.resources import files
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.jobs import near_workers
 from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json
-from dask_dml._utils.paths import atomic_path, refuse_url
+from dask_dml._utils.paths import atomic_path, check_folder
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
-from dask_dml.inspection._error_analysis import analyse_test_set
 from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
+from dask_dml.inspection._importance import compute_feature_importance
 
 # The attributes in which a fitted model may store a weight for each feature. Each maps to the title
 # of the report's feature table and the heading of that table's value column.
@@ -52,7 +54,7 @@ def write_report(
     model : estimator or pipeline
         A fitted classifier or regressor, from this package or from scikit-learn.
     path : str or Path
-        The file to write. An existing file is overwritten.
+        The path or URL of the file to write. An existing file is overwritten.
     X : array-like, DataFrame of pandas, polars or Dask, Dataset, path or URL, optional
         The test set; for a pipeline, pass the raw data. Files must be CSV or Parquet. Without X,
         the report shows only the coefficients and the details of the fit.
@@ -73,9 +75,10 @@ def write_report(
     Notes
     -----
     The model is applied to the whole test set in one pass. The metrics and the error analysis use
-    all of its rows.
-    Feature importance and partial dependence are estimated from a random sample, whose size is
-    stated in the report.
+    all of its rows, and are computed on the workers if X is lazy. Feature importance and partial
+    dependence are estimated from a random sample, whose size is stated in the report. A random
+    sample of about 100,000 rows determines the bins of the plots, and a regressor's plot of actual
+    against predicted values.
 
     Examples
     --------
@@ -87,10 +90,7 @@ def write_report(
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     dml.write_report(model, f"{folder}/fit.html", X, y, title="A first try")
     """
-    refuse_url(path, "path")
-    folder = Path(path).resolve().parent
-    if not folder.is_dir():
-        raise FileNotFoundError(f"there is no folder {folder}: create it, or choose another path")
+    check_folder(path)
     check_is_fitted(model)
     steps = FittedSteps(model)
     *_, last = iter_steps(model)
@@ -109,8 +109,9 @@ def write_report(
     }
     if X is not None:
         target = y if isinstance(y, str) else getattr(y, "name", None)
-        tested = run_test_pass(model, X, y, sample_weight)
-        report["results"] = analyse_test_set(steps, tested, str(target or "y"), n_fitted)
+        report["results"] = _test_model(
+            _Subject(model, str(target or "y"), n_fitted), X, y, sample_weight
+        )
         title = title or (f"Predictions of {target}" if target else None)
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
@@ -119,6 +120,30 @@ def write_report(
     template = files("dask_dml.inspection").joinpath("report.html").read_text(encoding="utf-8")
     with atomic_path(path) as temporary:
         temporary.write_text(fill_page((), data, report["title"], template), encoding="utf-8")
+
+
+@dataclass(frozen=True)
+class _Subject:
+    """The model of a report. It is wrapped so that its runtime does not decide where to test it."""
+
+    model: Any
+    target: str  # the name of the target
+    n_fitted: int | None  # the number of training samples, if known
+
+
+@near_workers
+def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
+    """Return the report's results on the test set."""
+    results, sample = run_test_pass(subject.model, X, y, sample_weight, subject.target)
+    if sample is None:
+        return results
+    # `run_test_pass` has already warned about the data, and warnings from the bootstrap refits
+    # behind the error bands say nothing about the user's model.
+    with warnings.catch_warnings(action="ignore"):
+        importance = compute_feature_importance(
+            FittedSteps(subject.model), sample, subject.n_fitted
+        )
+    return results if importance is None else results | {"drivers": importance}
 
 
 def _get_feature_names(steps: FittedSteps) -> Any:

@@ -1,5 +1,5 @@
 """Linear models with scikit-learn's names and objectives, for data of any size."""
 
-from dask_dml._utils.lazy_import import attach
+from dask_dml._utils.lazy_import import attach_stub
 
-__getattr__, __dir__, __all__ = attach(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

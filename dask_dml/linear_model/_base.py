@@ -204,7 +204,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 "thousands of rows, which suggests target leakage. Drop features that are not "
                 "available at prediction time",
                 UserWarning,
-                stacklevel=3,
+                stacklevel=4,
             )
 
     def _warn_unless_converged(self, state: SolverState, advice: str, better_solver: str) -> None:
@@ -238,7 +238,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             )
         else:
             return
-        warnings.warn(message, ConvergenceWarning, stacklevel=3)
+        warnings.warn(message, ConvergenceWarning, stacklevel=4)
 
     # -- solving ----------------------------------------------------------------------------
 

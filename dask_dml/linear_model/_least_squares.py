@@ -14,7 +14,13 @@ from dask_dml._data.block_source import Source
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
-from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
+from dask_dml._engine.solver import (
+    NotFiniteError,
+    SequentialSolver,
+    Solver,
+    State,
+    check_convergence,
+)
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -40,7 +46,6 @@ from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.executor_wrappers import NotFiniteError
 from dask_dml.linear_model._solvers.gap import is_unresolved
 from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimisation, Outcome
 from dask_dml.linear_model._solvers.protocol import SolverState

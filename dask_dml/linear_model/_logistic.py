@@ -23,7 +23,6 @@ from dask_dml._utils.param_validation import (
     with_parameters,
 )
 from dask_dml._utils.typing import Array
-from dask_dml.core._estimator import ask
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, SolverParameters
 from dask_dml.linear_model._cross_validation import (
@@ -414,5 +413,5 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         single_fold = folds.RunningFolds(np.array([[0.0, np.inf]]), np.zeros(1, dtype=np.intp))
         encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
         request = folds.ValidationRequest(metric, coef[None, None], np.zeros(len(coef[0]) - 1))
-        result = ask(self, request, X, y, sample_weight, (encoder,))
+        result = self._ask(request, X, y, sample_weight, (encoder,))
         return float(metric.value(result)[0, 0])

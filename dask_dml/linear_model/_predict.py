@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 import dask.array as da
 import numpy as np
@@ -22,7 +22,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import LazyRows, map_rows, mean_of_rows
+from dask_dml._data.dask_arrays import LazyRows, map_rows, mark_federated, mean_of_rows
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
@@ -43,6 +43,11 @@ class FittedLinearModel(Estimator):
     warm_start: bool
     coef_: Any
     intercept_: Any
+
+    _fitted: tuple[str, ...] = ("coef", "intercept")
+    _fitted_numbers = ("gap", "n_iter", "n_passes")
+    _shapes: ClassVar = {"coef": ("p", "kp"), "intercept": ("", "k")}
+    _fits_targets_in_turn = True
 
     def predict(self, X: Any) -> Any:
         """Predict the target for each sample.
@@ -108,7 +113,7 @@ class FittedLinearModel(Estimator):
         by_party = zip(owners, multiply(rows.dataset.parts), strict=True)
         contributions = [site.pin(owner.name, part) for owner, part in by_party]
         joined = _join_contributions(contributions, add, dtype, across)
-        return site.pin(rows.dataset.target_party.name, joined)
+        return mark_federated(site.pin(rows.dataset.target_party.name, joined))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy, R2 or D2 score of the predictions.

@@ -22,6 +22,7 @@ from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, val
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
+from dask_dml._engine.local_sgd import DescentProgress, LocalDescent
 from dask_dml._engine.solver import MAX_ITER
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
@@ -31,7 +32,6 @@ from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, Linea
 from dask_dml.linear_model._objective.local_steps import StepRequest
 from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
 from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
-from dask_dml.linear_model._solvers.local_sgd import DescentProgress, LocalDescent
 
 # If the blocks' target distributions differ by more than this (see `DataSummary.heterogeneity`),
 # the blocks' models are averaged every `_FEW_STEPS` SGD steps. With more steps in between, the
@@ -165,13 +165,13 @@ class _StochasticDescent(LinearEstimator):
         # Classifiers do not warn about a high learning rate, because their predictions depend only
         # on the signs of the raw predictions, which may still be correct.
         if findings and not isinstance(self, LinearClassifier):
-            warnings.warn(f"{type(self).__name__}: {findings[0]}", ConvergenceWarning, stacklevel=2)
+            warnings.warn(f"{type(self).__name__}: {findings[0]}", ConvergenceWarning, stacklevel=3)
         elif reason == MAX_ITER and self.tol is not None:
             warnings.warn(
                 f"{type(self).__name__}(max_iter={self.max_iter}): Maximum number of iteration "
                 "reached before convergence. Consider increasing max_iter to improve the fit.",
                 ConvergenceWarning,
-                stacklevel=2,
+                stacklevel=3,
             )
         return self
 
@@ -219,16 +219,9 @@ class _StochasticDescent(LinearEstimator):
                 len(run.source.row_chunks),
             )
             with blaming_workers(run.executor, n_columns, DataError):
-                if run.plan.has_server:
-                    # This import is deferred because most fits do not use a parameter server.
-                    from dask_dml.linear_model._asynchronous.async_sgd import run_async_sgd
-
-                    last, progress = run_async_sgd(
-                        run.plan, descent, run.executor, spec, summary_result, run.callbacks
-                    )
-                else:
-                    state, _ = run.train(descent, spec, summary_result)
-                    last, progress = descent.finish(state), state.progress
+                state = run.descend(descent, spec, summary_result)
+            last = replace(descent.request, state=state.tables, stop=state.clock)
+            progress = state.progress
             self._report_divergence(run, summary, last.rule, progress.objectives)
         theta = last.rule.average(last.state, last.stop)
         self.coef_, self.intercept_ = theta[:, :-1].copy(), theta[:, -1].copy()
@@ -355,12 +348,7 @@ class _StochasticDescent(LinearEstimator):
             raise IncompatibleError(f"{name}: {message}")
 
     def _check_plan(self, plan: TrainingPlan, reason: str = "") -> None:
-        if not (plan.is_default or plan.has_server) or plan.journal is not None:
-            what = f"be fitted {plan.name}" if plan.journal is None else "follow a journal"
-            raise IncompatibleError(
-                f"{type(self).__name__} cannot {what}: use topology='master-worker', with any "
-                "consistency, aggregation='sum' and journal=None"
-            )
+        plan.check_sgd(type(self).__name__, self.checkpoint is not None)
 
     def _encode(self, summary: DataSummary, is_partial: bool) -> tuple[Array, EncodeTarget]:
         """Return the class weights (see `StepRequest.class_weight`) and the target encoder."""

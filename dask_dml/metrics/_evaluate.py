@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
 
 from dask_dml._data.conversion import compute_known_columns
-from dask_dml._data.inputs import open_rows
+from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.join import JoinedRows
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.metrics._summary import classification_metrics, regression_metrics
+from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns, reduce_columns
+from dask_dml.metrics._summary import finish_metrics, sum_metrics
 
 
 def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> dict[str, float]:
     """Compute all the common metrics of a fitted model in one pass over the data.
+
+    Lazy data is reduced on the workers, and only the metrics are sent to this process.
 
     Parameters
     ----------
@@ -54,29 +58,24 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
     >>> evaluate(LogisticRegression().fit(X, y), X, y)["accuracy"]
     1.0
     """
-    return compute_metrics(model, score_rows(model, X, y, sample_weight))
-
-
-class ScoredSamples(NamedTuple):
-    """The true targets, the model's outputs and the optional sample weights of a test set.
-
-    ``scores`` holds the result of `compute_scores`, such as a classifier's log-odds or a
-    regressor's predictions. ``predicted_labels`` is the result of a classifier's `predict`. It is
-    None if `predict` always returns the class with the highest score.
-    """
-
-    y: NDArray[Any]
-    scores: NDArray[np.float64]
-    sample_weight: NDArray[np.float64] | None = None
-    predicted_labels: NDArray[Any] | None = None
+    rows = open_rows(X, y, sample_weight)
+    columns = _open_scores(model, rows)
+    # The scores of federated data come to this process, so that no other worker gets to see them.
+    if hasattr(rows.dataset, "owners") or not can_reduce(columns):
+        return compute_metrics(model, _collect_scores(model, columns))
+    totals = reduce_columns(columns, partial(sum_metrics, classes=get_classes(model)))
+    return _finish(model, totals)
 
 
 def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> ScoredSamples:
-    """Return a test set's targets and weights, and the model's outputs, computed in one pass.
+    """Load a test set's targets and weights, and the model's outputs, into this process.
 
-    See `evaluate` for the arguments.
+    The scores are those of `compute_scores`. See `evaluate` for the arguments.
     """
-    rows = open_rows(X, y, sample_weight)
+    return _collect_scores(model, _open_scores(model, open_rows(X, y, sample_weight)))
+
+
+def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
     # In federated learning, evaluation must not take private rows away from their parties. This
     # only matters if the data is split by rows (`JoinedRows`). Parties that split it by columns
     # already share their predictions and labels.
@@ -84,10 +83,19 @@ def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> 
         rows.refuse_pinned("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
     scores, predicted_labels = compute_scores(model, rows.X), predict_labels(model, rows.X)
-    columns = compute_known_columns(
+    return open_columns(
         y=y, scores=scores, sample_weight=sample_weight, predicted_labels=predicted_labels
     )
+
+
+def _collect_scores(model: Any, columns: dict[str, Any]) -> ScoredSamples:
+    columns = compute_known_columns(**columns)
     return ScoredSamples(**columns | {"y": flatten_labels(model, columns["y"])})
+
+
+def get_classes(model: Any) -> NDArray[Any] | None:
+    """Return the sorted labels of a classifier, or None for a regressor."""
+    return model.classes_ if is_classifier(model) else None
 
 
 def flatten_labels(model: Any, y: NDArray[Any]) -> NDArray[Any]:
@@ -136,8 +144,12 @@ def _returns_log_odds(model: Any) -> bool:
 
 def compute_metrics(model: Any, scored: ScoredSamples) -> dict[str, float]:
     """Compute the metrics from the result of `score_rows`; see `evaluate`."""
-    if is_classifier(model):
-        metrics = classification_metrics(model.classes_, *scored)
-        has_probabilities = hasattr(model, "predict_proba")
-        return metrics if has_probabilities else metrics | {"log_loss": np.nan, "brier": np.nan}
-    return regression_metrics(scored.y, scored.scores, scored.sample_weight)
+    plan, blocks = Plan(), [scored if len(scored.y) else None]
+    return _finish(model, plan.compute(sum_metrics(plan, blocks, get_classes(model))))
+
+
+def _finish(model: Any, totals: dict[Any, Any]) -> dict[str, float]:
+    metrics = finish_metrics(totals, get_classes(model))
+    if is_classifier(model) and not hasattr(model, "predict_proba"):
+        return metrics | {"log_loss": np.nan, "brier": np.nan}
+    return metrics

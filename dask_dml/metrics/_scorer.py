@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
 import dask.array as da
+import numpy as np
 import sklearn.metrics
 from dask.delayed import delayed
 from sklearn.utils.metadata_routing import get_routing_for_object
@@ -23,29 +25,72 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._data.conversion import compute_columns, compute_known_columns
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
+from dask_dml.metrics._plan import (
+    GraphPlan,
+    Plan,
+    can_reduce,
+    open_columns,
+    record_warnings,
+    reduce_columns,
+)
+from dask_dml.metrics._reductions import Metric, select_reduction
 
 
 def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a scikit-learn metric so that it accepts lazy inputs.
 
-    The wrapper adds a ``compute`` argument. With ``compute=False``, it returns a lazy result.
+    Lazy inputs are reduced on the workers, and inputs in memory go straight to scikit-learn. The
+    wrapper adds a ``compute`` argument. With ``compute=False``, it returns a lazy result.
     """
     signature = inspect.signature(metric)
 
     @accepts_dask_ml_arguments
     @wraps(metric)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
-        given = signature.bind(*args, **kwargs)
-        # With compute=False, the whole metric becomes one lazy Dask task.
+        options = signature.bind(*args, **kwargs).arguments
+        leading = [*signature.parameters][:2]
+        data = {
+            name: options.pop(name) for name in [*options] if name in leading or name[:2] == "y_"
+        }
+        weight = options.pop("sample_weight", None)
+        given = {name: values for name, values in data.items() if values is not None}
+        columns = open_columns(**given, sample_weight=weight)
+        if len(given) == 2 and can_reduce(columns):
+            return _reduce_metric(Metric(metric, [*given], options), columns, compute)
         if not compute:
-            is_raw = given.arguments.get("multioutput") == "raw_values"
-            shape = given.arguments["y_true"].shape[1:] if is_raw else ()
-            return da.from_delayed(delayed(metric)(*args, **kwargs), shape, float)
-        rows = {n: v for n, v in given.arguments.items() if n[:2] == "y_" or n == "sample_weight"}
-        given.arguments.update(compute_known_columns(**rows))
-        return metric(*given.args, **given.kwargs)
+            return _as_array(delayed(metric)(*args, **kwargs), columns, options)
+        return metric(**data | compute_known_columns(**columns), **options)
 
     return call
+
+
+def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> Any:
+    reduction = select_reduction(metric, *(columns[name] for name in metric.names))
+    if not compute:
+        graph = GraphPlan()
+        result = graph.apply(*reduction(metric, graph, graph.add_samples(columns, False)))
+        return _as_array(graph.to_delayed(result), columns, metric.options)
+
+    def reduce_with_warnings(plan: Plan, blocks: list[Any]) -> Any:
+        function, *arguments = reduction(metric, plan, blocks)
+        return plan.apply(partial(record_warnings, function), *arguments)
+
+    result, caught = reduce_columns(columns, reduce_with_warnings)
+    for message, category in caught:
+        warnings.warn(message, category, stacklevel=4)
+    return result
+
+
+def _as_array(result: Any, columns: dict[str, Any], options: dict[str, Any]) -> Any:
+    multioutput = options.get("multioutput")
+    is_raw = isinstance(multioutput, str) and multioutput == "raw_values"
+    shape = columns["y_true"].shape[1:] if is_raw else ()
+    return da.from_delayed(delayed(_as_chunk)(result), shape, float)
+
+
+def _as_chunk(result: Any) -> Any:
+    """Convert a Python float to a NumPy scalar, which Dask needs for `float(array)`."""
+    return np.float64(result) if isinstance(result, float) else result
 
 
 @accepts_dask_ml_arguments
@@ -94,11 +139,14 @@ def is_standard_scorer(scorer: Any) -> bool:
         return all(map(is_standard_scorer, scorers.values()))
     if (metric := get_metric(scorer)) is None:
         return is_passthrough_scorer(scorer)
+    functions = metric, inspect.unwrap(metric)
+    return all(_get_package(each) in ("sklearn", "dask_dml") for each in functions)
+
+
+def _get_package(function: Callable[..., Any]) -> str:
     # `__globals__` tells us in which module a function was defined. `__module__` is unreliable,
     # because a user's decorator may copy that attribute from the metric that it wraps.
-    functions = metric, inspect.unwrap(metric)
-    modules = (getattr(each, "__globals__", {}).get("__name__", "") for each in functions)
-    return all(name.startswith(("sklearn.", "dask_dml.")) for name in modules)
+    return str(getattr(function, "__globals__", {}).get("__name__", "")).partition(".")[0]
 
 
 def uses_only_predictions(scorer: Any) -> bool:
@@ -109,16 +157,20 @@ def uses_only_predictions(scorer: Any) -> bool:
 def adapt_to_lazy_data(scorer: Any) -> Any:
     """Wrap a scorer so that the user's scoring code never receives lazy data.
 
-    A metric receives the targets, predictions and metadata in memory, while the estimator still
-    predicts from lazy features. A callable ``scorer(estimator, X, y)`` receives X in memory too.
+    Built-in metrics are reduced on the workers. The user's own metric receives the targets,
+    predictions and metadata in memory, while the estimator still predicts from lazy features. A
+    callable ``scorer(estimator, X, y)`` receives X in memory too.
     """
     if is_passthrough_scorer(scorer):
         return scorer
     if scorers := get_scorers(scorer):
         return with_scorers(scorer, {n: adapt_to_lazy_data(each) for n, each in scorers.items()})
-    if (metric := get_metric(scorer)) is not None:
+    if (metric := get_metric(scorer)) is None:
+        return _InMemoryScorer(scorer)
+    if not is_standard_scorer(scorer):
         return with_metric(scorer, wraps(metric)(partial(_call_metric, metric)))
-    return _InMemoryScorer(scorer)
+    is_adapted = _get_package(metric) == "dask_dml"
+    return scorer if is_adapted else with_metric(scorer, accept_lazy_inputs(metric))
 
 
 def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:

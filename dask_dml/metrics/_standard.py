@@ -38,16 +38,27 @@ confusion_matrix = _wrap(
     sklearn.metrics.confusion_matrix, _LABELS, "[[2, 0], [1, 1]]", "{}(y_true, y_pred).tolist()"
 )
 f1_score = _wrap(sklearn.metrics.f1_score, _LABELS, "0.667")
+fbeta_score = _wrap(
+    sklearn.metrics.fbeta_score, _LABELS, "0.556", "round(float({}(y_true, y_pred, beta=2)), 3)"
+)
 log_loss = _wrap(sklearn.metrics.log_loss, _PROBABILITIES, "0.511")
 mean_absolute_error = _wrap(sklearn.metrics.mean_absolute_error, _AMOUNTS, "0.75")
 mean_absolute_percentage_error = _wrap(
     sklearn.metrics.mean_absolute_percentage_error, _AMOUNTS, "0.188"
 )
 mean_gamma_deviance = _wrap(sklearn.metrics.mean_gamma_deviance, _AMOUNTS, "0.059")
+mean_pinball_loss = _wrap(sklearn.metrics.mean_pinball_loss, _AMOUNTS, "0.375")
 mean_poisson_deviance = _wrap(sklearn.metrics.mean_poisson_deviance, _AMOUNTS, "0.245")
 mean_squared_error = _wrap(sklearn.metrics.mean_squared_error, _AMOUNTS, "1.25")
 mean_squared_log_error = _wrap(sklearn.metrics.mean_squared_log_error, _AMOUNTS, "0.036")
 mean_tweedie_deviance = _wrap(sklearn.metrics.mean_tweedie_deviance, _AMOUNTS, "1.25")
+median_absolute_error = _wrap(sklearn.metrics.median_absolute_error, _AMOUNTS, "0.5")
+precision_recall_curve = _wrap(
+    sklearn.metrics.precision_recall_curve,
+    _PROBABILITIES,
+    "[1.0, 1.0, 0.5, 0.5, 0.0]",
+    "{}(y_true, y_pred)[1].tolist()  # recalls",
+)
 precision_score = _wrap(sklearn.metrics.precision_score, _LABELS, "1.0")
 r2_score = _wrap(sklearn.metrics.r2_score, _AMOUNTS, "0.826")
 recall_score = _wrap(sklearn.metrics.recall_score, _LABELS, "0.5")
@@ -59,5 +70,11 @@ roc_curve = _wrap(
     "{}(y_true, y_pred)[1].tolist()  # true positive rates",
 )
 root_mean_squared_error = _wrap(sklearn.metrics.root_mean_squared_error, _AMOUNTS, "1.118")
+top_k_accuracy_score = _wrap(
+    sklearn.metrics.top_k_accuracy_score,
+    {"y_true": [0, 1, 2], "y_pred": [[0.5, 0.3, 0.2], [0.6, 0.3, 0.1], [0.2, 0.7, 0.1]]},
+    "0.667",
+    "round({}(y_true, y_pred, k=2), 3)",
+)
 
 SCORERS = {name: get_scorer(name) for name in sklearn.metrics.get_scorer_names()}

@@ -1,7 +1,8 @@
-"""The standard sets of classification and regression metrics, computed from in-memory arrays."""
+"""The standard sets of classification and regression metrics, computed from sums over blocks."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,8 +12,43 @@ from scipy.special import expit, logsumexp, softmax
 from sklearn import metrics
 
 from dask_dml.errors import DataError
+from dask_dml.metrics._plan import Plan, ScoredSamples, add_summaries
+from dask_dml.metrics._ranking import Tables, compute_areas, divide, tabulate_scores
+from dask_dml.metrics._reductions import compute_r2, compute_target_moments, sum_errors, sum_squares
 
 Array = NDArray[np.float64]
+
+# The error about unknown classes names at most this many of them.
+_MAX_NAMED = 5
+
+
+def sum_metrics(plan: Plan, blocks: list[Any], classes: NDArray[Any] | None) -> Any:
+    """Reduce blocks of `ScoredSamples` to the totals that `finish_metrics` needs.
+
+    ``classes`` holds the sorted labels of a classifier, and is None for a regressor.
+    """
+    if classes is None:
+        return plan.sum(plan.map(_sum_regression, blocks))
+    totals = plan.sum(plan.map(_sum_classification, blocks, classes))
+    if len(classes) > 2:
+        return totals
+    areas = compute_areas(plan, plan.map(_tabulate_binary, blocks, classes))
+    return plan.apply(add_summaries, totals, areas)
+
+
+def finish_metrics(totals: dict[Any, Any], classes: NDArray[Any] | None) -> dict[str, float]:
+    """Return the metrics by name; see `classification_metrics` and `regression_metrics`."""
+    check_totals(totals, classes)
+    values = _finish_regression(totals) if classes is None else _finish_classification(totals)
+    return {"n_rows": totals["n_rows"]} | {name: float(value) for name, value in values.items()}
+
+
+def check_totals(totals: dict[Any, Any], classes: NDArray[Any] | None) -> None:
+    """Raise DataError if the result of `sum_metrics` defines no metrics."""
+    if classes is not None and totals["unknown"]:
+        raise unknown_classes_error(classes, np.array([*totals["unknown"]], object))
+    if totals["weight"] == 0.0:
+        raise DataError("sample_weight adds up to 0: give at least one sample a positive weight")
 
 
 def classification_metrics(
@@ -31,17 +67,27 @@ def classification_metrics(
     and f1. For multiclass, precision, recall and f1 are macro averages. For two classes, the result
     also has roc_auc and average_precision, which are NaN if y contains only one class.
     """
-    n_rows, predicted = len(y), compute_class_indices(classes, scores, predicted_labels)
-    if sample_weight is not None:
-        counted = sample_weight > 0.0
-        y, scores, sample_weight = y[counted], scores[counted], sample_weight[counted]
-        predicted = predicted[counted]
-    known = is_known_class(classes, y)
-    if not known.all():
-        raise unknown_classes_error(classes, y[~known])
-    codes = np.searchsorted(classes, y)
-    is_binary, rows = scores.ndim == 1, np.arange(len(y))
-    if is_binary:
+    rows = ScoredSamples(y, scores, sample_weight, predicted_labels)
+    return finish_metrics(sum_metrics(Plan(), [rows], classes), classes)
+
+
+def _select_counted(rows: ScoredSamples) -> ScoredSamples:
+    """Return the rows that have a positive weight, with a column vector of labels flattened."""
+    rows = rows._replace(y=rows.y[:, 0]) if rows.y.shape[1:] == (1,) else rows
+    return rows if rows.sample_weight is None else rows.take(rows.weight > 0.0)
+
+
+def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str, Any]:
+    counted, unknown = _select_counted(block), []
+    if not (known := is_known_class(classes, counted.y)).all():
+        unknown = sorted({*counted.y[~known].tolist()})[:_MAX_NAMED]
+        counted = counted.take(known)
+    y, scores, weight = counted.y, np.asarray(counted.scores, np.float64), counted.weight
+    sums = {"n_rows": len(block.y), "weight": weight.sum(), "unknown": dict.fromkeys(unknown, 1)}
+    if not len(y):
+        return sums
+    codes, rows = np.searchsorted(classes, y), np.arange(len(y))
+    if scores.ndim == 1:
         losses = np.logaddexp(0.0, np.where(codes == 1, -scores, scores))
         squares = (expit(scores) - codes) ** 2
     else:
@@ -49,41 +95,39 @@ def classification_metrics(
         errors = softmax(scores, axis=1)
         errors[rows, codes] -= 1.0
         squares = (errors**2).sum(axis=1)
-    true_positives, support, n_predicted = count_by_class(
-        codes, predicted, sample_weight, len(classes)
-    )
+    predicted = compute_class_indices(classes, scores, counted.predicted_labels)
+    return sums | {
+        "log_loss": (weight * losses).sum(),
+        "brier": (weight * squares).sum(),
+        "by_class": np.array(count_by_class(codes, predicted, weight, len(classes))),
+    }
+
+
+def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any]) -> Tables:
+    rows = _select_counted(block)
+    if rows.scores.ndim > 1:
+        return {}
+    return {"areas": tabulate_scores(rows.scores, rows.y == classes[1], rows.weight)}
+
+
+def _finish_classification(totals: dict[str, Any]) -> dict[str, Any]:
+    (true_positives, support, n_predicted), areas = totals["by_class"], totals.get("areas")
     precision, recall = divide(true_positives, n_predicted), divide(true_positives, support)
-    f1, is_present = (
-        divide(2.0 * true_positives, support + n_predicted),
-        support + n_predicted > 0.0,
-    )
-    chosen = np.array([False, True]) if is_binary else is_present
+    f1 = divide(2.0 * true_positives, support + n_predicted)
+    chosen = support + n_predicted > 0.0 if areas is None else np.array([False, True])
     values = {
-        "log_loss": np.average(losses, weights=sample_weight),
-        "brier": np.average(squares, weights=sample_weight),
+        "log_loss": totals["log_loss"] / totals["weight"],
+        "brier": totals["brier"] / totals["weight"],
         "accuracy": true_positives.sum() / support.sum(),
         "balanced_accuracy": recall[support > 0.0].mean(),
         "precision": precision[chosen].mean(),
         "recall": recall[chosen].mean(),
         "f1": f1[chosen].mean(),
     }
-    if is_binary:
-        values["roc_auc"], values["average_precision"] = _compute_areas(
-            codes, scores, sample_weight
-        )
-    return {"n_rows": n_rows} | {name: float(value) for name, value in values.items()}
-
-
-def _compute_areas(codes: NDArray[np.intp], scores: Array, weight: Array | None) -> tuple[Any, Any]:
-    """Return the ROC AUC and the average precision, sorting the scores only once for both."""
-    if codes.min() == codes.max():
-        return np.nan, np.nan
-    _, false, _, true, _ = metrics.confusion_matrix_at_thresholds(
-        codes == 1, scores, pos_label=True, sample_weight=weight
-    )
-    recall = np.append(0.0, true / true[-1])
-    auc = np.trapezoid(recall, np.append(0.0, false / false[-1]))
-    return auc, np.diff(recall) @ (true / (true + false))
+    if areas is not None:
+        values["roc_auc"] = areas.roc_auc
+        values["average_precision"] = areas.average_precision if support.all() else np.nan
+    return values
 
 
 def compute_class_indices(
@@ -109,8 +153,9 @@ def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
 def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
     """Create the error for labels that are not among the model's classes."""
     more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
+    named = sorted(set(labels.tolist()))[:_MAX_NAMED]
     return DataError(
-        f"y contains {sorted(set(labels.tolist()))[:5]}, which the model does not know: it was "
+        f"y contains {named}, which the model does not know: it was "
         f"fitted on the classes {classes[:10].tolist()}{more}. Drop the samples of other classes, "
         "or fit the model on samples of all classes"
     )
@@ -133,13 +178,6 @@ def count_by_class(
     return true_positives, support, n_predicted
 
 
-def divide(numerator: Array, denominator: Array) -> Array:
-    """Divide counts elementwise, returning 0 where the denominator is 0."""
-    return np.divide(
-        numerator, denominator, out=np.zeros(len(denominator)), where=denominator > 0.0
-    )
-
-
 def regression_metrics(
     y: NDArray[Any], predicted: Array, sample_weight: Array | None = None
 ) -> dict[str, float]:
@@ -149,16 +187,30 @@ def regression_metrics(
     Poisson and gamma deviances. R2 is NaN if y is constant, and a deviance is NaN if any target or
     prediction is outside its domain.
     """
-    is_positive = np.all(predicted > 0.0)
+    return finish_metrics(_sum_regression(ScoredSamples(y, predicted, sample_weight)), None)
+
+
+def _sum_regression(rows: ScoredSamples) -> dict[Any, Any]:
+    sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()} | sum_squares(rows)
+    y, add = rows.y.astype(np.float64, copy=False), partial(sum_errors, rows)
+    has_deviance = len(sums["squares"]) == 1 and np.all(rows.scores > 0.0)
     definitions = {
-        "r2": (metrics.r2_score, np.ptp(y) > 0.0),
-        "rmse": (metrics.root_mean_squared_error, True),
         "mae": (metrics.mean_absolute_error, True),
         "mape": (metrics.mean_absolute_percentage_error, True),
-        "poisson_deviance": (metrics.mean_poisson_deviance, is_positive and np.all(y >= 0.0)),
-        "gamma_deviance": (metrics.mean_gamma_deviance, is_positive and np.all(y > 0.0)),
+        "poisson_deviance": (metrics.mean_poisson_deviance, has_deviance and np.all(y >= 0.0)),
+        "gamma_deviance": (metrics.mean_gamma_deviance, has_deviance and np.all(y > 0.0)),
     }
-    return {"n_rows": len(y)} | {
-        name: float(metric(y, predicted, sample_weight=sample_weight)) if is_defined else np.nan
-        for name, (metric, is_defined) in definitions.items()
+    # A NaN from a single block makes the total NaN.
+    errors = {
+        name: add(mean) if is_defined else np.nan
+        for name, (mean, is_defined) in definitions.items()
     }
+    return sums | {"errors": errors}
+
+
+def _finish_regression(totals: dict[Any, Any]) -> dict[str, Any]:
+    _, scatter = compute_target_moments(totals)
+    return {
+        "r2": compute_r2(totals).mean() if scatter.any() else np.nan,
+        "rmse": np.sqrt(totals["squares"] / totals["weight"]).mean(),
+    } | {name: total / totals["weight"] for name, total in totals["errors"].items()}

@@ -31,7 +31,9 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._distributed.client import worker_folder
+from dask_dml._distributed.driver import Replicas
 from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._utils.config import resolve_path
 from dask_dml._utils.serialization import from_bytes, to_bytes
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
@@ -230,22 +232,12 @@ class ResultStore:
 
     def __init__(self, checkpoint: Checkpoint | str | Path, *data: Any) -> None:
         settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
-        self._location = resolve_location(settings.store, settings.storage_options)
-        dataset = open_rows(data[0]).dataset
-        # This process may not be allowed to read a federated dataset. Such a dataset is therefore
-        # identified by its URL and feature names, rather than by a hash of its contents.
-        if hasattr(dataset, "owners"):
-            data = dataset.url, dataset.feature_names, *data[1:]
-        elif dataset is not None:
-            data = dataset.X, dataset.y, dataset.sample_weight, *data[1:]
-        parts = [p for v in data for p in (_to_parts(v).ravel() if is_dask_collection(v) else [v])]
-        self._data_tokens = run(
-            [delayed(tokenize, pure=False)(part) for part in parts], is_local=False
-        )
+        self._location = resolve_location(resolve_path(settings.store), settings.storage_options)
+        self._data_token = _hash_data(*data)
 
     def _get_location(self, fit: Sequence[Any]) -> StoreLocation:
         """Return the location of a fit's result, which is the same in every process."""
-        return self._location.at(f"fit-{tokenize(self._data_tokens, _checkpoint_key(fit))}")
+        return self._location.at(f"fit-{tokenize(self._data_token, _checkpoint_key(fit))}")
 
     def read(self, fit: Sequence[Any]) -> Any:
         """Return the stored result of a fit, or None if there is no valid one.
@@ -262,6 +254,40 @@ class ResultStore:
         """Store the result of a fit."""
         record = np.frombuffer(to_bytes(result), np.uint8)
         save_arrays(self._get_location(fit), {"record": record}, _KIND, True)
+
+
+class ReplicatedResults:
+    """Like `ResultStore`, but keeps the results for the successor of a driver on a worker."""
+
+    def __init__(self, replicas: Replicas, *data: Any) -> None:
+        self._replicas, self._data_token = replicas, _hash_data(*data)
+
+    def _make_key(self, fit: Sequence[Any]) -> str:
+        return str(tokenize(self._data_token, _checkpoint_key(fit)))
+
+    def read(self, fit: Sequence[Any]) -> Any:
+        """Return the result that an earlier driver kept for a fit, or None."""
+        result = self._replicas.get(self._make_key(fit)) if self._replicas.is_restarted else None
+        return None if result is None else pickle.loads(result)  # noqa: S301 - from our driver
+
+    def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
+        """Keep the result of a fit."""
+        self._replicas.put_score(self._make_key(fit), pickle.dumps(result))
+
+
+def _hash_data(*data: Any) -> str:
+    """Return a hash of the contents of X, y and the fit parameters."""
+    dataset = open_rows(data[0]).dataset
+    # This process may not be allowed to read a federated dataset. Such a dataset is therefore
+    # identified by its URL and feature names, rather than by a hash of its contents.
+    if hasattr(dataset, "owners"):
+        data = dataset.url, dataset.feature_names, *data[1:]
+    elif dataset is not None:
+        data = dataset.X, dataset.y, dataset.sample_weight, *data[1:]
+    parts = [part for v in data if is_dask_collection(v) for part in _to_parts(v).ravel()]
+    tasks = [delayed(tokenize, pure=False)(part) for part in parts]
+    in_memory = [None if is_dask_collection(v) else v for v in data]
+    return str(tokenize(run(tasks, is_local=False) if tasks else (), in_memory))
 
 
 def _checkpoint_key(value: Any) -> Any:

@@ -15,6 +15,7 @@ from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
 from dask_dml._base.interop import takes_lazy_data, to_memory
+from dask_dml._base.jobs import near_workers
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
@@ -27,6 +28,7 @@ from dask_dml.model_selection._joblib_backend import as_indices
 from dask_dml.wrappers import ParallelPostFit
 
 
+@near_workers
 def compare_models(
     models: Mapping[str, Any], X: Any, y: Any = None, *, cv: Any = 5, groups: Any = None
 ) -> pd.DataFrame:
@@ -149,7 +151,7 @@ def _compare(
                 if len(errors) == len(models):
                     raise errors[next(iter(models))] from None
                 message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
-                warnings.warn(message, FitFailedWarning, stacklevel=3)
+                warnings.warn(message, FitFailedWarning, stacklevel=4)
     succeeded = {
         name: pd.DataFrame(records) for name, records in scores.items() if name not in errors
     }
@@ -172,7 +174,7 @@ def _without_unknown_classes(splits: list[Any], labels: Any) -> list[Any]:
             f"{len(dropped):,} of {sorted({*dropped.tolist()})[:5]}. To include them, merge rare "
             "classes",
             UserWarning,
-            stacklevel=4,
+            stacklevel=5,
         )
     return [(train, test[mask]) for (train, test), mask in zip(splits, known, strict=True)]
 

@@ -13,21 +13,27 @@ unchanged. All others, including subclasses of known ones, go through scikit-lea
 
 from __future__ import annotations
 
+import logging
+import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from typing import Any
+from uuid import uuid4
 
+import dask
 import numpy as np
 import sklearn.compose
 import sklearn.feature_extraction.text
 import sklearn.impute
 import sklearn.preprocessing
+from distributed import Future, KilledWorker, as_completed
 from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
 from numpy.typing import NDArray
-from sklearn import get_config
+from sklearn import config_context, get_config
 from sklearn.base import clone
 from sklearn.metrics import get_scorer
 from sklearn.pipeline import Pipeline
@@ -48,7 +54,14 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
+from dask_dml._data.compute import using_cluster
+from dask_dml._data.dask_frames import unchanged
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.packing import pack_call
+from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._distributed.client import is_in_task
+from dask_dml._distributed.driver import current_driver
+from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text
 from dask_dml.linear_model._penalty_search import (
@@ -58,11 +71,15 @@ from dask_dml.linear_model._penalty_search import (
     search_penalties,
 )
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
-from dask_dml.model_selection._cache import ResultStore, cache_data
+from dask_dml.model_selection._cache import ReplicatedResults, ResultStore, cache_data
+
+logger = logging.getLogger(__name__)
 
 # The backend reports this large number of workers, so that joblib submits the fits of a search
 # without waiting for any result.
 _N_JOBS = 1000
+# These options of `fit_and_score` grow with the number of samples, and many fits share them.
+_LARGE_OPTIONS = ("train", "test", "fit_params", "score_params")
 # Linear models can be fitted jointly if they differ only in these parameters.
 _PENALTIES = ("C", "alpha", "l1_ratio")
 # `_ROW_WISE` lists the transformers that treat each row independently and whose `fit_transform`
@@ -149,6 +166,18 @@ class _Fit:
         )
 
     @property
+    def suits_a_task(self) -> bool:
+        """Whether the candidate is from another library, and none of it has to run here."""
+        estimator = self._configure(self.parameters)
+        parameters = estimator.get_params().items()
+        return not (
+            takes_lazy_data(estimator)
+            or open_rows(self.X).is_lazy
+            or has_callbacks(self.options.get("caller"))
+            or any(name.endswith("callbacks") and value for name, value in parameters)
+        )
+
+    @property
     def last_step(self) -> str:
         """The parameter prefix of a pipeline's last step, or "" for a plain estimator."""
         return f"{self.estimator.steps[-1][0]}__" if type(self.estimator) is Pipeline else ""
@@ -188,7 +217,7 @@ class _Fit:
 
 
 @dataclass(eq=False)
-class _Job:
+class _Batch:
     """A batch of calls submitted by joblib, and its results once they are available."""
 
     batch: Any
@@ -213,11 +242,13 @@ class SharedPasses(ParallelBackendBase):
     # own default.
     default_n_jobs = 0
 
-    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
+    def __init__(
+        self, store: ResultStore | ReplicatedResults | None = None, **options: Any
+    ) -> None:
         super().__init__(**options)
         self._store = store
         self._fallback_backend = active_backend()
-        self._waiting: list[_Job] = []
+        self._waiting: list[_Batch] = []
         self._n_jobs: int | None = None
         # If all fits of the latest batch failed, this is the first fit; otherwise it is None.
         self.failed: _Fit | None = None
@@ -232,12 +263,12 @@ class SharedPasses(ParallelBackendBase):
         self._n_jobs = n_jobs or None
         return _N_JOBS
 
-    def submit(self, func: Any, callback: Any = None) -> _Job:
+    def submit(self, func: Any, callback: Any = None) -> _Batch:
         """Queue a job. Nothing runs until joblib asks for the first result."""
-        self._waiting.append(_Job(func, callback))
+        self._waiting.append(_Batch(func, callback))
         return self._waiting[-1]
 
-    def retrieve_result(self, out: _Job, timeout: float | None = None) -> list[Any]:
+    def retrieve_result(self, out: _Batch, timeout: float | None = None) -> list[Any]:
         """Return the results of a job, first running all queued jobs if necessary."""
         if out.results is None:
             waiting, self._waiting = self._waiting, []
@@ -255,7 +286,7 @@ class SharedPasses(ParallelBackendBase):
         vars(out).clear()
         return results
 
-    def _run(self, jobs: list[_Job]) -> None:
+    def _run(self, jobs: list[_Batch]) -> None:
         """Run the jobs, sharing as much work between them as possible.
 
         Linear models that can be fitted jointly go first, then candidates that can reuse the same
@@ -279,7 +310,7 @@ class SharedPasses(ParallelBackendBase):
         have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
 
-    def _run_together(self, fits: Mapping[_Job, _Fit]) -> None:
+    def _run_together(self, fits: Mapping[_Batch, _Fit]) -> None:
         linear = {
             job: fit
             for job, fit in fits.items()
@@ -289,18 +320,32 @@ class SharedPasses(ParallelBackendBase):
             if results := _fit_together([fits[job] for job in group]):
                 self._finish(group, results)
 
-    def _run_separately(self, fits: Mapping[_Job, _Fit]) -> None:
+    def _run_separately(self, fits: Mapping[_Batch, _Fit]) -> None:
+        """Run each unfinished fit by itself.
+
+        Fits of other libraries' estimators become tasks if there is a cluster. This package's own
+        estimators are driven from this process, and spread their work over the cluster themselves.
+        """
+        as_tasks = [job for job, fit in fits.items() if job.results is None and fit.suits_a_task]
+        if as_tasks and self._n_jobs != 1 and not is_in_task():
+            for number, result in _run_as_tasks([fits[job] for job in as_tasks]):
+                self._finish([as_tasks[number]], [result])
         pending = [job for job in fits if job.results is None]
         # Lazy data requires threads: other processes have no Dask client, and each would receive a
-        # copy of the cached data.
-        is_lazy = any(open_rows(fits[job].X).is_lazy for job in pending)
-        run = Parallel(
-            self._n_jobs, return_as="generator", require="sharedmem" if is_lazy else None
-        )
-        self._finish(pending, run(delayed(_Fit.run)(fits[job]) for job in pending))
+        # copy of the cached data. A driver on a worker is not allowed to start processes.
+        if current_driver() or any(open_rows(fits[job].X).is_lazy for job in pending):
+            # The context holds the current client, and joblib's threads do not inherit it.
+            calls = [delayed(copy_context().run)(fits[job].run) for job in pending]
+            run = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
+        else:
+            calls = [delayed(_Fit.run)(fits[job]) for job in pending]
+            run = Parallel(self._n_jobs, return_as="generator")
+        self._finish(pending, run(calls))
 
-    def _finish(self, jobs: Sequence[_Job], results: Any) -> None:
+    def _finish(self, jobs: Sequence[_Batch], results: Any) -> None:
         for job, result in zip(jobs, results, strict=True):
+            if (driver := current_driver()) is not None:
+                driver.check_stopped()
             job.results = [result]
             if self._store is not None and (fit := job.fit) and not result["fit_error"]:
                 self._store.write(fit.describe(), result)
@@ -309,9 +354,64 @@ class SharedPasses(ParallelBackendBase):
 register_parallel_backend("dask_dml", SharedPasses)
 
 
+def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Run fits on the current cluster, and yield the index and result of each as it finishes.
+
+    Nothing is yielded for a task that fails, or if there is no cluster. The caller runs those fits
+    in this process, which helps if the workers cannot import the estimator, for example.
+    """
+    with using_cluster() as client, ExitStack() as stack:
+        if client is None:
+            return
+        shared: dict[int, Future[Any]] = {}
+
+        def submit(name: str, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
+            call = pack_call(function, arguments, Future)
+            future: Future[Any] = client.submit(*call, key=f"{name}-{uuid4().hex}", pure=False)
+            stack.callback(future.release)
+            return future
+
+        def share(value: Any) -> Any:
+            """Send a value that many fits need only once, as a task that Dask can repeat."""
+            if id(value) not in shared:
+                shared[id(value)] = submit("search-data", unchanged, value)
+            return shared[id(value)]
+
+        numbers = {}
+        # Dask warns about large tasks, but the data is in this process and has to be sent somehow.
+        with dask.config.set({"distributed.admin.large-graph-warning-threshold": "1 PB"}):
+            try:
+                for number, fit in enumerate(fits):
+                    large = {name: share(fit.options[name]) for name in _LARGE_OPTIONS}
+                    sent = _Fit(fit.estimator, share(fit.X), share(fit.y), fit.options | large)
+                    numbers[submit("search-fit", _run_in_task, sent, get_config())] = number
+            except (pickle.PicklingError, TypeError) as error:
+                logger.warning(
+                    "the search runs in this process, as it cannot be pickled: %s", error
+                )
+                return
+        for future in as_completed(numbers, loop=client.loop):
+            if (driver := current_driver()) is not None:
+                driver.check_stopped()
+            if future.status == "finished":
+                result, caught = future.result()
+                for message, category in caught:
+                    warn_at_call_site(message, category)
+                yield numbers[future], result
+            elif future.status == "error" and isinstance(future.exception(), KilledWorker):
+                future.result()  # A fit that exhausts the workers' memory would do so here too.
+
+
+def _run_in_task(fit: _Fit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:
+    """Run a fit with the caller's scikit-learn configuration; return its result and warnings."""
+    caught: list[Any] = []
+    with config_context(**config), redirect_warnings(lambda *warning: caught.append(warning)):
+        return fit.run(), caught
+
+
 def _group_fits(
-    fits: Mapping[_Job, _Fit], *names: str, by_split: bool = False
-) -> Iterator[list[_Job]]:
+    fits: Mapping[_Batch, _Fit], *names: str, by_split: bool = False
+) -> Iterator[list[_Batch]]:
     """Group the unfinished fits that differ only in the named parameters of the last step.
 
     Without ``names``, the fits of a group may differ in any parameter of the last step. With

@@ -22,6 +22,7 @@ from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml._base.jobs import FitsNearWorkers, near_workers
 from dask_dml._compat.sklearn import (
     get_search_base,
     num_samples,
@@ -31,6 +32,7 @@ from dask_dml._compat.sklearn import (
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warned_once
+from dask_dml._distributed.driver import current_driver
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.param_validation import (
@@ -43,7 +45,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data
-from dask_dml.model_selection._cache import ResultStore, cache_data
+from dask_dml.model_selection._cache import ReplicatedResults, ResultStore, cache_data
 from dask_dml.model_selection._joblib_backend import SharedPasses, as_indices
 from dask_dml.wrappers import ParallelPostFit
 
@@ -110,7 +112,7 @@ def _delegate_to_best_estimator(name: str) -> Any:
     return available_if(is_available)(method)
 
 
-class _Search:
+class _Search(FitsNearWorkers):
     """Mixin for searches that read lazy data once and can resume from a checkpoint."""
 
     checkpoint: Checkpoint | str | Path | None
@@ -152,7 +154,7 @@ class _Search:
         return BaseSearchCV.score(search, X, y, **params)
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
-        store = None
+        store: ResultStore | ReplicatedResults | None = None
         if self.checkpoint is not None:
             if getattr(self, "random_state", 0) is None:
                 raise IncompatibleError(
@@ -160,6 +162,8 @@ class _Search:
                     "different candidates when it resumes: set random_state to an integer"
                 )
             store = ResultStore(self.checkpoint, X, y, *params.values())
+        elif (driver := current_driver()) is not None:
+            store = ReplicatedResults(driver.replicas, X, y, *params.values())
         backend = SharedPasses(store)
         config = parallel_config(backend=backend)
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
@@ -403,6 +407,7 @@ class HyperbandSearchCV(_SearchParameters, _Search, BaseSearchCV):
         return int(last[results[f"rank_test_{refit_metric}"][last].argmin()])
 
 
+@near_workers
 def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
     """Evaluate metrics by cross-validation, like scikit-learn's `cross_validate`.
 
@@ -422,6 +427,7 @@ def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any
         return sklearn.model_selection.cross_validate(**arguments)
 
 
+@near_workers
 def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any:
     """Score an estimator by cross-validation, like scikit-learn's `cross_val_score`.
 
@@ -440,6 +446,7 @@ def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> An
         return sklearn.model_selection.cross_val_score(**arguments)
 
 
+@near_workers
 def cross_val_predict(
     estimator: Any, X: Any, y: Any = None, *, method: str = "predict", **options: Any
 ) -> Any:
@@ -483,6 +490,8 @@ def _open_arguments(
 
 def _predict_lazy_folds(estimator: Any, X: Any, y: Any, method: str, **options: Any) -> Any:
     settings = {"return_estimator": True, "return_indices": True, "error_score": "raise"}
+    if current_driver() is not None:
+        options["n_jobs"] = 1  # joblib's threads would not see the driver's client
     with parallel_config(require="sharedmem"):
         fits = sklearn.model_selection.cross_validate(
             estimator, X, y, scoring=_skip_scoring, **settings, **options

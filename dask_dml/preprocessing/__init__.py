@@ -2,6 +2,6 @@
 
 # To add a transformer, follow the steps at the top of `_base.py`.
 
-from dask_dml._utils.lazy_import import attach
+from dask_dml._utils.lazy_import import attach_stub
 
-__getattr__, __dir__, __all__ = attach(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

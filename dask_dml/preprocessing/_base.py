@@ -32,6 +32,7 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
@@ -151,7 +152,7 @@ def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> 
     return function(rows) if rows.shape[0] else empty
 
 
-class LazyTransformer(SavedWhole, BaseEstimator):
+class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     """Mixin that extends a scikit-learn transformer to larger-than-memory data."""
 
     # Whether `fit` needs each column's value counts, and whether it needs target statistics.

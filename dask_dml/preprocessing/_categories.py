@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
 from dask_dml._data.conversion import (
@@ -43,7 +44,7 @@ def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, Any]) -> pd.DataFr
     return converted
 
 
-class _FrameTransformer(SavedWhole, BaseEstimator):
+class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     """Base class for transformers that map a pandas, polars or Dask DataFrame to the same type."""
 
     # `columns_` lists the input columns that `transform` requires, and `_names_out` its outputs.

@@ -19,6 +19,7 @@ from sklearn.utils.validation import (
     column_or_1d,
 )
 
+from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.columns.encoders import (
@@ -54,9 +55,11 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError
 
+_SCALARS = (str, float, int, bool)  # For these, `numpy.ndim` is slow and not needed.
+
 
 @with_parameters
-class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
+class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator):
     """Turn raw tables into features for linear models, or for trees.
 
     `fit` inspects each column once and chooses an encoding; `describe` reports each choice and why:
@@ -284,6 +287,9 @@ class TableVectorizer(SavedWhole, RowTransformer, BaseEstimator):
             rows.append(("pair", len(pair.names), "more predictive together than separately"))
         return pd.DataFrame(rows, pd.Index(names, name="column"), ["became", "features", "reason"])
 
+    def __sklearn_is_fitted__(self) -> bool:
+        return "n_features_in_" in vars(self)
+
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
         tags.input_tags.allow_nan = True
@@ -440,7 +446,9 @@ def _reads_text(encoder: Encoder) -> bool:
 
 def _as_rows(X: Any) -> Any:
     """Return X as a pandas or Dask DataFrame or, if it has few rows, as a dict of column lists."""
-    if type(X) is dict and not any(map(np.ndim, X.values())):
+    if type(X) is pd.DataFrame:
+        return X
+    if type(X) is dict and all(type(v) in _SCALARS or not np.ndim(v) for v in X.values()):
         return {str(name): [value] for name, value in X.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
     if is_polars and len(X) <= FEW_ROWS:  # converting to pandas would add a millisecond

@@ -1,40 +1,26 @@
-// Prints the class probabilities of a binary LogisticRegression saved by dask_dml.
-//
-//   node predict.mjs model.zarr '{"mean radius": 14.1, "mean texture": 19.3}'
+// Reads a JSON list of raw rows from standard input, and prints a list of predictions.
+import { text } from "node:stream/consumers";
+import { InferenceSession, Tensor } from "onnxruntime-node";
 
-import { readFileSync } from "node:fs";
+const session = await InferenceSession.create(process.argv[2]);
+const rows = JSON.parse(await text(process.stdin));
 
-const [store, json] = process.argv.slice(2);
-const row = JSON.parse(json);
-
-const manifest = readJson(store).attributes.dask_dml;
-const folder = manifest.version ? `${store}/${manifest.version}` : store; // set after overwriting
-const { estimator, classes, feature_names: names } = manifest.attributes;
-if (estimator !== "LogisticRegression" || classes.values.length !== 2 || !names) {
-  throw new Error(`${store} is no LogisticRegression for two classes with names of columns`);
+const inputs = {};
+for (const { name, type } of session.inputMetadata) {
+  const values = rows.map((row) => row[name]);
+  inputs[name] =
+    type === "string"
+      ? new Tensor("string", values.map((value) => String(value ?? "")))
+      : new Tensor("float64", Float64Array.from(values, (value) => value ?? NaN));
 }
 
-const coef = readArray("coef", "c/0/0");
-let [score] = readArray("intercept", "c/0");
-names.forEach((name, i) => {
-  if (!Number.isFinite(row[name])) throw new Error(`the row needs a number for "${name}"`);
-  score += coef[i] * row[name];
-});
-
-const probability = 1 / (1 + Math.exp(-score));
-const [first, second] = classes.values;
-console.log(JSON.stringify({ [first]: 1 - probability, [second]: probability }));
-
-function readJson(group) {
-  return JSON.parse(readFileSync(`${group}/zarr.json`, "utf8"));
+const results = rows.map(() => ({}));
+for (const [name, { data, dims }] of Object.entries(await session.run(inputs))) {
+  const values = Array.from(data, (value) => (typeof value === "bigint" ? Number(value) : value));
+  results.forEach((result, i) => {
+    result[name] = dims.length === 1 ? values[i] : values.slice(i * dims[1], (i + 1) * dims[1]);
+  });
 }
-
-// Reads a single-chunk float64 array: its values, followed by a 4-byte checksum.
-function readArray(name, chunk) {
-  const { shape, codecs } = readJson(`${folder}/${name}`);
-  const codecNames = codecs.map((codec) => codec.name).join();
-  if (codecNames !== "bytes,crc32c") throw new Error(`${name} is stored with ${codecNames}: save it again`);
-  const bytes = readFileSync(`${folder}/${name}/${chunk}`);
-  const length = shape.reduce((product, size) => product * size, 1);
-  return Array.from({ length }, (_, i) => bytes.readDoubleLE(8 * i));
-}
+// JSON has no infinity, and would print null for a prediction that has overflowed.
+const infinities = [Infinity, -Infinity];
+console.log(JSON.stringify(results, (_, x) => (infinities.includes(x) ? String(x) : x)));

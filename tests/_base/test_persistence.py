@@ -287,3 +287,22 @@ def test_a_new_kind_of_model_names_its_fitted_arrays_to_be_saved(tmp_path, monke
     assert (type(loaded), loaded.n_means, loaded.n_features_in_) == (Means, 3, 3)
     assert np.isnan(loaded.distance_)
     np.testing.assert_array_equal(loaded.means_, model.means_)
+
+
+@pytest.mark.parametrize(
+    ("module", "estimator", "attribute"),
+    [
+        ("linear_model", "LogisticRegression", "coef_"),
+        ("linear_model", "LogisticRegression", "intercept_"),
+        ("cluster", "KMeans", "cluster_centers_"),
+        ("decomposition", "PCA", "mean_"),
+        ("naive_bayes", "GaussianNB", "var_"),
+    ],
+)
+def test_arrays_of_a_forged_shape_are_refused(tmp_path, module, estimator, attribute):
+    X = np.random.default_rng(0).normal(size=(30, 4))
+    model = getattr(getattr(dml, module), estimator)().fit(X, np.arange(30) % 3)
+    setattr(model, attribute, getattr(model, attribute)[..., :-1])
+    model.save(tmp_path / "model.zarr")
+    with pytest.raises(dml.errors.StoreFormatError, match="shape"):
+        dml.load_model(tmp_path / "model.zarr")

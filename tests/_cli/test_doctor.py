@@ -14,7 +14,7 @@ import dask_dml as dml
 from dask_dml._cli import cluster_commands as commands
 from dask_dml._cli import main
 
-SUBJECTS = ["versions", "plugins", "ports", "clocks", "memory", "reading", "blocks"]
+SUBJECTS = ["versions", "plugins", "ports", "link", "clocks", "memory", "reading", "blocks"]
 
 
 @pytest.fixture(scope="module")

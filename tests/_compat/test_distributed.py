@@ -19,6 +19,7 @@ import pytest
 from dask.base import get_scheduler
 from distributed import (
     Client,
+    Future,
     KilledWorker,
     LocalCluster,
     Nanny,
@@ -27,6 +28,7 @@ from distributed import (
     Status,
     Worker,
     WorkerPlugin,
+    default_client,
     wait,
 )
 from distributed.nanny import WorkerProcess
@@ -36,7 +38,7 @@ import dask_dml
 from dask_dml._compat import distributed as compat
 
 PACKAGE = Path(dask_dml.__file__).parent
-PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py"}
+PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py", "job_board.py"}
 
 
 class Recorder(SchedulerPlugin):
@@ -424,6 +426,49 @@ def test_nanny_handlers_and_attributes(scheduler, run, tmp_path):
     assert inspect.iscoroutinefunction(Nanny.instantiate)
 
 
+def test_run_on_worker(scheduler, worker, run):
+    def name(prefix, dask_worker):
+        return prefix + dask_worker.address
+
+    reply = run(compat.run_on_worker(worker.rpc, worker.address, DEADLINE_S, name, "at "))
+    assert reply == f"at {worker.address}"
+
+
+def test_scheduler_proxy_and_worker_identity(client, worker, run):
+    message = {"msg": {"op": "identity"}, "worker": worker.address}
+    assert run(compat.call_scheduler(client, "proxy", **message))["id"] == worker.id
+
+
+def test_client_timeout_limits_reconnecting(client):
+    assert "self._timeout" in inspect.getsource(Client._reconnect)
+    assert 'self.status = "connecting"' in inspect.getsource(Client._reconnect)
+    with compat.reconnecting_for(client, 1e6):
+        assert client._timeout == 1e6
+    assert client._timeout < 1e6
+
+
+def test_a_second_client_becomes_current_and_adopts_keys(client, scheduler, worker):
+    future = client.submit(abs, -7)
+    wait(future)
+    with compat.connect_from_worker(worker) as other, compat.using_client(other):
+        assert default_client() is other
+        assert compat.client_of(get_scheduler()) is other
+        assert callable(scheduler.client_comms[other.id].abort)
+        adopted = Future(future.key, other)
+        compat.adopt_keys(other, [future.key])
+        assert adopted.result(DEADLINE_S) == 7
+    assert default_client() is client
+
+
+def test_scheduler_holds_keys_for_a_client_that_never_connected(client, scheduler, run):
+    future = client.submit(abs, -8)
+    wait(future)
+    run(lambda: scheduler.client_desires_keys([future.key], "owner"))
+    assert "owner" in {each.client_key for each in scheduler.tasks[future.key].who_wants}
+    run(lambda: scheduler.remove_client("owner"))
+    assert "owner" not in scheduler.clients
+
+
 def test_worker_process_status():
     assert "self.status = Status.starting" in inspect.getsource(WorkerProcess.start)
 
@@ -458,3 +503,21 @@ def test_bokeh_applications_and_template_variables(scheduler):
     assert isinstance(bokeh.prefix, str)
     assert type(bokeh._applications["/status"]) is type(ApplicationContext(Application(), url="/"))
     assert template_variables(scheduler)["pages"] is template_variables(scheduler)["pages"]
+
+
+def test_cancelling_a_shielded_gather_leaves_the_others_alone(client):
+    futures = client.map(abs, [-1, -2, -3])
+    wait(futures)
+
+    async def cancel_one(n_steps):
+        first, second = (
+            asyncio.ensure_future(compat.gather_shielded(client, [future], None))
+            for future in futures[:2]
+        )
+        for _ in range(n_steps):
+            await asyncio.sleep(0)
+        first.cancel()
+        return await second + await compat.gather_shielded(client, futures[2:], None)
+
+    for n_steps in range(20):
+        assert compat.in_loop(client, cancel_one(n_steps)).result(DEADLINE_S) == [2, 3]

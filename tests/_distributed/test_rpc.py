@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -12,7 +13,7 @@ from distributed import Status
 from distributed.protocol.pickle import dumps
 
 from dask_dml._data.block_source import WHOLE
-from dask_dml._distributed.rpc import BlockKeys, ResidentShards, RoundRequest
+from dask_dml._distributed.rpc import BlockKeys, RoundRequest, evaluate_resident
 from dask_dml._engine.data_summary import EncodedTarget
 from dask_dml._engine.query import Query, TreeSum
 from dask_dml._loss.losses import LogisticLoss
@@ -57,7 +58,7 @@ def shard(number, *blocks):
 
 
 def call(shards, query=None, limit_s=60.0):
-    return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, {}, dumps(shards))
+    return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, False, {}, dumps(shards))
 
 
 def expected(data, *blocks):
@@ -75,7 +76,7 @@ THREE_BLOCKS = [shard(0, 0, 1), shard(1, 2)]
 
 def answered(worker, *arguments, **options):
     """Return the answer to a call."""
-    return ResidentShards(worker).evaluate(call(*arguments, **options))
+    return asyncio.run(evaluate_resident(worker, call(*arguments, **options)))
 
 
 def assert_nodes(answer, nodes):

@@ -42,12 +42,12 @@ class Fleet:
         block = int(worker)
         own = RPCResult([((0, block), self.values[block])], [(worker, block, 0.0, "")], [])
         below = await forward_rpc(self, called)
-        return merge_rpc_results([own, *below], called.n_blocks)
+        return merge_rpc_results([own, *below], called.n_blocks).pack()
 
     def answer(self, fan_out):
         n_blocks = len(self.values)
         below = {str(block): b"%d" % block for block in range(n_blocks)}
-        call = RoundRequest(b"", n_blocks, 1.0, below)
+        call = RoundRequest(b"", n_blocks, 1.0, False, below)
         with mock.patch.object(calls, "FAN_OUT", fan_out):
             answers = asyncio.run(forward_rpc(self, call))
         assert len(answers) <= fan_out
@@ -101,7 +101,7 @@ async def hang(**message):
     [(refuse, "does not accept RPCs"), (fail, "ZeroDivisionError"), (hang, "TimeoutError")],
 )
 def test_the_reason_is_told_if_a_worker_does_nothing(handler, reason):
-    call = RoundRequest(b"", 1, -STEP_S, {"0": b""})
+    call = RoundRequest(b"", 1, -STEP_S, False, {"0": b""})
     (answer,) = asyncio.run(forward_rpc(lambda _: SimpleNamespace(dml_call=handler), call))
     assert answer.done == []
     ((worker, found),) = answer.undone

@@ -68,8 +68,8 @@ def test_consecutive_blocks_leave_few_nodes(n, data):
 def test_nodes_are_in_block_order():
     part = TreeSum(8)
     for block in (7, 0, 1, 4, 5, 6):
-        part.add((0, block), (block,))
-    assert part.nodes == [((1, 0), (0, 1)), ((2, 1), (4, 5, 6, 7))]
+        part.add((0, block), str(block))
+    assert part.nodes == [((1, 0), "01"), ((2, 1), "4567")]
 
 
 @pytest.mark.parametrize("node", [(0, -1), (0, 5), (1, 3), (3, 1), (4, 0), (-1, 0)])

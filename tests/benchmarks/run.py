@@ -21,14 +21,21 @@ import components
 import costs
 import dashboard
 import dates
+import exports
+import far_client
+import grids
 import groups
 import growth
 import layouts
+import networks
 import parquet
+import private_models
+import recommenders
 import recovery
 import reports
 import scaling
 import streaming
+import tree_defaults
 import tree_workers
 import trees
 import waiting
@@ -62,16 +69,20 @@ def main() -> int:
         dashboard,
         trees,
         tree_workers,
+        tree_defaults,
         components,
         reports,
         dates,
+        far_client,
+        exports,
+        networks,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}
     beside["codecs"] = bench_codecs
     beside["tables"] = bench_tables
     beside["months"] = bench_months
-    beside |= trees.BESIDE
+    beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
     names = [*beside, *own]
     parser.add_argument(

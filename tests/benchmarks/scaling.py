@@ -1,27 +1,35 @@
-"""Measures the scheduler's time for a round of a large fleet; run by run.py.
+"""Measures the driver's own time for a round of a large fleet; run by run.py.
 
-The scheduler's part of a call and the tree of calls from worker to worker are real. The workers are
-servers in one other process that have their sums ready, so that there can be a thousand. Times are
-processor times, which other programs on the machine do not change.
+The executor's bookkeeping, its RPC and the tree of calls from worker to worker are real. The
+scheduler is left out, and the workers are servers in one other process that have their sums ready,
+so that there can be a thousand. Times are processor times, which other programs do not change.
 """
 
 from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import pickle
 import statistics
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import dask
 import numpy as np
 from distributed.core import ConnectionPool, Server
-from distributed.protocol.pickle import dumps
+from distributed.utils import LoopRunner
 from figures import Figure, Part
 
+from dask_dml._data.block_source import WHOLE, ArraySource
+from dask_dml._distributed import executor as execution
+from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
+from dask_dml._distributed.link import Link
 from dask_dml._distributed.rpc import (
-    FAN_OUT,
+    BlockKeys,
     RoundRequest,
     RPCResult,
     forward_rpc,
@@ -31,11 +39,9 @@ from dask_dml._loss.losses import LogisticLoss
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.request import Request
 
-N_WORKERS = 1_000
-N_ROUNDS = 20
+N_WORKERS, N_BLOCKS = 1_000, 10_000
+N_ROUNDS = 10
 N_COLUMNS = 28
-# A worker's shard with one block, as the call names it.
-_SHARDS_BYTES = 300
 PATIENT = {"distributed.comm.timeouts.connect": "600s"}
 
 
@@ -43,19 +49,21 @@ def run_workers(addresses: Any) -> None:
     """Serve calls as workers do, until the process is ended."""
     sums = Statistics(8, 1.0, np.ones((1, N_COLUMNS + 1)), None)
 
-    async def start(number: int) -> Server:
-        async def call(call: tuple[Any, ...]) -> RPCResult:
+    async def start() -> Server:
+        async def call(call: tuple[Any, ...]) -> Any:
             called = RoundRequest(*call)
-            own = RPCResult([((0, number), sums)], [(server.address, number, 0.0, "")], [])
+            shards = pickle.loads(called.shards)  # noqa: S301 - from the driver
+            nodes = [((0, block.number), sums) for _, blocks in shards for block in blocks]
+            own = RPCResult(nodes, [(server.address, n, 0.01, "") for n, _ in shards], [])
             below = await forward_rpc(server.rpc, called)
-            return (merge_rpc_results([own, *below], called.n_blocks) if below else own).packed
+            return merge_rpc_results([own, *below], called.n_blocks).pack()
 
         server = Server({"dml_call": call})
         await server.listen("tcp://127.0.0.1:0")
         return server
 
     async def serve() -> None:
-        servers = [await start(number) for number in range(N_WORKERS)]
+        servers = [await start() for _ in range(N_WORKERS)]
         addresses.put([server.address for server in servers])
         await asyncio.Event().wait()
 
@@ -63,20 +71,70 @@ def run_workers(addresses: Any) -> None:
         asyncio.run(serve())
 
 
-async def round_times(workers: list[str]) -> list[float]:
-    """Call all workers again and again; the scheduler's processor seconds of each round."""
-    pool = await ConnectionPool(limit=2 * N_WORKERS, deserialize=False)
+def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExecutor:
+    """Return an executor whose blocks are on the given workers, without a scheduler."""
+    runner = LoopRunner()
+    runner.start()
+    stack.callback(runner.stop)
+
+    async def open_pool() -> ConnectionPool:
+        return await ConnectionPool(limit=2 * N_WORKERS)
+
+    client = SimpleNamespace(loop=runner.loop, rpc=runner.run_sync(open_pool), status="running")
+    stack.callback(runner.run_sync, client.rpc.close)
+    threads = dict.fromkeys(workers, 1)
+    registry = SimpleNamespace(
+        threads=threads,
+        paused=frozenset(),
+        restriction=Restriction(),
+        newcomers={},
+        bandwidth=1e9,
+        refresh=lambda _: dict(threads),
+        workers_of=lambda _: workers,
+        memory_limits=lambda: dict.fromkeys(workers, 2**35),
+    )
+    keys = [
+        BlockKeys(b, (("X", b, 0), ("y", b), None, ("kept", b)), WHOLE) for b in range(N_BLOCKS)
+    ]
+    blocks = SimpleNamespace(
+        placed={block: workers[block * N_WORKERS // N_BLOCKS] for block in range(N_BLOCKS)},
+        read_with_previous=frozenset(),
+        keys=lambda: keys,
+        load=lambda: None,
+        release=lambda: None,
+    )
+    monitor = SimpleNamespace(
+        unavailable=frozenset(), is_watching=True, take_reports=list, close=lambda: None
+    )
+    stand_ins = {
+        "WorkerRegistry": lambda *_: registry,
+        "BlockManager": lambda _: blocks,
+        "MonitorClient": lambda *_: monitor,
+        "claim_cluster": nullcontext,
+        "shorten_batch_interval": nullcontext,
+        "measure_link": lambda _: Link(0.0),
+        "straggler_limit_s": lambda *_: 600.0,
+    }
+    stack.enter_context(patch.multiple(execution, **stand_ins))
+    names = tuple(map(str, range(N_COLUMNS)))
+    rows = np.zeros((N_BLOCKS, N_COLUMNS)), np.zeros(N_BLOCKS), None
+    source = ArraySource(*rows, names, (1,) * N_BLOCKS)
+    return execution.ClusterExecutor(client, source, policy=FaultPolicy())
+
+
+def time_rounds(workers: list[str]) -> list[float]:
+    """Ask all workers again and again; return the driver's processor seconds for each round."""
     request = Request(LogisticLoss(), np.zeros((1, N_COLUMNS + 1)), np.zeros(N_COLUMNS), 1)
-    shards = {worker: bytes(_SHARDS_BYTES) for worker in workers}
-    call = RoundRequest(dumps(request), N_WORKERS, 600.0, shards)
     times = []
-    for _ in range(N_ROUNDS + 1):
-        start_s = time.process_time()
-        answers = await forward_rpc(pool, call)
-        times.append(time.process_time() - start_s)
-        answer = merge_rpc_results(answers, N_WORKERS)
-        assert len(answer.done) == N_WORKERS, answer.undone
-    await pool.close()
+    with ExitStack() as stack:
+        executor = open_executor(workers, stack)
+        # The first round of a kind would go by tasks.
+        executor._rounds_s[request.label], executor._busy_s[request.label] = [0.01], [0.01]
+        for _ in range(N_ROUNDS + 1):
+            start_s = time.process_time()
+            result = executor.ask(request)
+            times.append(time.process_time() - start_s)
+            assert len(result.busy_s) == N_WORKERS
     return times[1:]  # the first round opens the connections
 
 
@@ -89,16 +147,18 @@ def bench_rounds(scale: float) -> Part:
     fleet.start()
     try:
         with dask.config.set(PATIENT):
-            times = asyncio.run(round_times(addresses.get(timeout=300)))
+            times = time_rounds(addresses.get(timeout=300))
     finally:
         fleet.terminate()
         fleet.join()
     detail = (
-        f"processor time of the scheduler's part of a call, {FAN_OUT} workers called by each, "
+        "processor time, without fetching the list of workers once a second; "
         f"median of {N_ROUNDS} rounds of {1e3 * min(times):.1f} to {1e3 * max(times):.1f} ms"
     )
-    what = f"scheduler time of a round, {N_WORKERS:,} workers"
-    return Part([Figure(what, 1e3 * statistics.median(times), "ms", 15.0, detail)])
+    what = (
+        f"the driver's time for a round of {N_BLOCKS:,} blocks on {N_WORKERS:,} simulated workers"
+    )
+    return Part([Figure(what, 1e3 * statistics.median(times), "ms", 20.0, detail)])
 
 
 BENCHES: dict[str, Callable[[float], Part]] = {"rounds": bench_rounds}

@@ -122,6 +122,7 @@ def test_rows_may_be_fewer_than_clusters_if_some_are_equal():
 @pytest.mark.parametrize(
     ("last", "form"), [*((last, np.asarray) for last in range(5)), (1, scipy.sparse.csr_array)]
 )
+@pytest.mark.sampled_in_ci(3)
 def test_an_interrupted_fit_goes_on_to_the_same_bits(last, form, tmp_path):
     def interrupt(event):
         if isinstance(event, RoundEnded) and event.round == last:

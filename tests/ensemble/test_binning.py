@@ -6,6 +6,7 @@ import dask.array as da
 import numpy as np
 import pytest
 from sklearn.ensemble._hist_gradient_boosting.binning import _BinMapper
+from support.bits import same_bits
 
 from dask_dml._engine.query import Block
 from dask_dml.ensemble import HistGradientBoostingRegressor
@@ -77,3 +78,10 @@ def test_columns_may_be_cut_into_chunks():
     cut = HistGradientBoostingRegressor(max_iter=5)
     cut.fit(da.from_array(X, chunks=(900, 3)), da.from_array(X[:, 2], chunks=900))
     np.testing.assert_allclose(cut.predict(X), whole.predict(X), atol=1e-12)
+
+
+def test_rows_of_zero_weight_take_no_bins():
+    X, is_kept = np.column_stack([COLUMNS["normal"], COLUMNS["counts"]]), COLUMNS["normal"] > 2.0
+    model = HistGradientBoostingRegressor(max_iter=1, categorical_features=[1])
+    expected = model.fit(X[is_kept], X[is_kept, 0])._ensemble.binner
+    assert same_bits(model.fit(X, X[:, 0], 1.0 * is_kept)._ensemble.binner, expected)

@@ -204,3 +204,13 @@ def test_codes_in_place_of_categories_are_refused(stored_shops):
     model = HistGradientBoostingRegressor(max_iter=2).fit(table[["x", "shop"]], table["y"])
     with pytest.raises(DataError, match="pass the categories themselves, not their codes"):
         model.predict(table[["x"]].assign(shop=table["shop"].cat.codes))
+
+
+@pytest.mark.parametrize(("n_rows", "min_samples_leaf"), [(180, 20), (24, 2)])
+def test_small_nodes_split_on_categories_whatever_the_unit_of_the_weights(n_rows, min_samples_leaf):
+    kind = np.arange(n_rows) % 6
+    X, y = pd.DataFrame({"seed": pd.Categorical(kind)}), np.array([0.0, 5, 1, 9, 3, 7])[kind]
+    model = HistGradientBoostingRegressor(min_samples_leaf=min_samples_leaf, min_hessian_leaf=0.0)
+    for weight in (1.0, 1e-6):
+        assert model.fit(X, y, np.full(n_rows, weight)).score(X, y) > 0.99
+        assert model._ensemble.trees.weights.min() >= min_samples_leaf

@@ -10,14 +10,16 @@ from sklearn.exceptions import NotFittedError
 from support.bits import same_bits
 
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
-from dask_dml.ensemble import _grower as growing
+from dask_dml.ensemble._booster import BoostingSolver
 from dask_dml.ensemble._kernels.histograms import (
-    BLOCK_ADDRESSES,
+    GRADIENT_SCALE,
     GradientScale,
     GradientStats,
-    build_histograms,
+    build_packed_histograms,
+    choose_histogram_dtype,
     quantize_gradients,
 )
+from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES
 from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)
@@ -32,16 +34,15 @@ def test_sums_have_room_for_rows_of_any_size(n_large, large_curvature):
     derivatives = np.full((n_rows, 2), [-0.01, 1.0 if is_whole else 0.3], np.float32)
     derivatives[:n_large] = -5e6, large_curvature
     sizes = np.abs(derivatives.astype(float))
-    stats = GradientStats(*sizes.max(axis=0), *sizes.sum(axis=0), float(not is_whole))
-    scale = GradientScale.choose(stats)
+    stats = GradientStats(*sizes.max(axis=0), *sizes.sum(axis=0), float(not is_whole), 0.0)
+    scale = GradientScale.choose(stats, np.dtype(np.int32))
     memory, bins = derivatives.view(np.int32).ravel(), np.zeros((n_rows, 1), np.uint8)
-    quantize_gradients(memory, 0, 0, scale)
+    scales = np.array([scale], GRADIENT_SCALE)
+    quantize_gradients(memory[None], 0, 0, scales)
     order, spans = np.arange(n_rows, dtype=np.int32), np.array([[[0, n_rows], [n_rows, n_rows]]])
-    block = (n_rows, *(each.ctypes.data for each in (bins, memory, order, spans)), 0, 0, 0)
-    blocks = np.array([block], BLOCK_ADDRESSES)
-    sums = np.zeros((1, 3, 1), np.int32)
-    offsets = np.array([0, 1])
-    build_histograms(blocks, 1, 1, scale.hessian_bits, offsets[:1], offsets, sums)
+    block = (n_rows, *(each.ctypes.data for each in (order, spans, memory, bins)), *[0] * 6)
+    blocks, sums = np.array([block], BLOCK_ADDRESSES), np.zeros((1, 3, 1), np.int32)
+    build_packed_histograms(blocks, 1, np.array([0, 1]), scales, np.zeros((1, 2), np.int64), sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows
@@ -61,7 +62,7 @@ def test_one_absurd_target_does_not_spoil_the_other_rows():
 def test_values_beyond_float32_are_refused():
     y = np.where(np.arange(3_000) == 7, 1e40, Y)
     for model in (RandomForestRegressor(3), HistGradientBoostingRegressor(max_iter=3)):
-        with pytest.raises(DataError, match="y or sample_weight has values that are too large"):
+        with pytest.raises(DataError, match=r"^y.* sample_weight .*has values that are too large"):
             model.fit(X, y)
 
 
@@ -73,14 +74,39 @@ def test_a_block_with_other_columns_than_it_said_is_refused():
         model.predict(wrong).compute()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
+def test_one_heavy_row_does_not_drown_the_others(loss):
+    weight = np.append(1e9, np.ones(1_999))
+    model = HistGradientBoostingRegressor(loss, max_iter=60)
+    plain, heavy = (
+        model.fit(X[:2_000], Y[:2_000], w).score(X[2_000:], Y[2_000:]) for w in (None, weight)
+    )
+    assert heavy > plain - 0.02
+    forest = RandomForestRegressor(10, bootstrap=False, max_features=2)
+    assert forest.fit(X[:2_000], Y[:2_000], weight).score(X[2_000:], Y[2_000:]) > plain - 0.05
+    with pytest.warns(UserWarning, match="sample_weight is so uneven"):
+        forest.set_params(bootstrap=True).fit(X[:2_000], Y[:2_000], weight)
+
+
+@pytest.mark.slow
+def test_boosting_resolves_the_other_targets_beside_a_huge_one():
+    y = np.append(1e9, Y[1:2_000])
+    settings = {"learning_rate": 0.5, "min_samples_leaf": 1, "max_iter": 80}
+    models = HistGradientBoostingRegressor, sklearn_ensemble.HistGradientBoostingRegressor
+    ours, theirs = (kind(**settings).fit(X[:2_000], y).predict(X[2_000:]) for kind in models)
+    assert np.median(np.abs(ours - Y[2_000:])) < 1.2 * np.median(np.abs(theirs - Y[2_000:]))
+
+
 def test_nodes_are_counted_in_turns_if_their_sums_are_large(monkeypatch):
-    expected = RandomForestRegressor(2).fit(X[:300], Y[:300])
-    monkeypatch.setattr(growing, "_MAX_HISTOGRAM_BYTES", 100_000)
-    found = RandomForestRegressor(2).fit(X[:300], Y[:300])
-    assert same_bits(found._ensemble.trees, expected._ensemble.trees)
-    monkeypatch.setattr(growing, "free_memory_bytes", lambda: 1_000_000)
+    models = RandomForestRegressor(2), HistGradientBoostingRegressor(max_iter=2)
+    expected = tuple(model.fit(X[:300], Y[:300])._ensemble for model in models)
+    monkeypatch.setattr("dask_dml.ensemble._solver.MAX_HISTOGRAM_BYTES", 10_000)
+    assert same_bits(tuple(model.fit(X[:300], Y[:300])._ensemble for model in models), expected)
+    monkeypatch.setattr("dask_dml.ensemble._booster._SMALL_POOL_BYTES", 0)
+    monkeypatch.setattr("dask_dml.ensemble._booster.free_memory_bytes", lambda: 10_000)
     with pytest.raises(IncompatibleError, match="lower max_leaf_nodes or max_bins"):
-        RandomForestRegressor(2).fit(X[:300], Y[:300])
+        models[1].fit(X[:300], Y[:300])
 
 
 def test_a_fit_that_fails_leaves_the_model_as_it_was():
@@ -99,3 +125,18 @@ def test_a_fit_that_fails_leaves_the_model_as_it_was():
 def test_trees_without_rows_have_no_part_in_the_expected_value():
     model = RandomForestRegressor(5).fit(X[:2], [0.0, 1.0])  # some trees have drawn neither row
     assert model.expected_value_ == pytest.approx(model.predict(X[:2]).mean())
+
+
+@pytest.mark.slow
+def test_counts_do_not_overflow_at_ten_billion_rows(monkeypatch):
+    """Every row is counted ten million times, which leaves the splits and leaf values unchanged."""
+    settings = {"max_iter": 3, "max_leaf_nodes": 4, "min_samples_leaf": 1, "early_stopping": False}
+    rows = X[:1_000], Y[:1_000]
+    expected = HistGradientBoostingRegressor(**settings).fit(*rows).predict(X)
+    find, dtype = BoostingSolver._find_best_splits, choose_histogram_dtype(10**10)
+    monkeypatch.setattr("dask_dml.ensemble._booster.choose_histogram_dtype", lambda _: dtype)
+    monkeypatch.setattr(
+        BoostingSolver, "_find_best_splits", lambda *args: find(*args[:2], args[2] * 10**7)
+    )
+    found = HistGradientBoostingRegressor(**settings).fit(*rows).predict(X)
+    np.testing.assert_allclose(found, expected, atol=1e-3)

@@ -6,13 +6,17 @@ import tracemalloc
 
 import dask.array as da
 import numpy as np
+import pandas as pd
 import pytest
 from sklearn import ensemble as sklearn_ensemble
-from sklearn.metrics import log_loss, mean_squared_error, recall_score
+from sklearn.metrics import accuracy_score, log_loss, mean_squared_error, r2_score, recall_score
+from sklearn.tree import DecisionTreeClassifier, DecisionTreeRegressor
+from support.databases import run_onnx
 
+import dask_dml as dml
 from dask_dml._base.runtime import Runtime
 from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor
-from dask_dml.ensemble import _forest as forests
+from dask_dml.ensemble import _bagging as forests
 from dask_dml.ensemble._block_state import TreeBlockState
 from dask_dml.errors import IncompatibleError
 
@@ -68,7 +72,7 @@ def test_forest_does_not_depend_on_blocks_and_lost_rows(monkeypatch):
     start = TreeBlockState.start
 
     def start_anew(rows, bins, query):
-        TreeBlockState.__init__(rows, rows._encoded, rows._first, rows._is_validation)
+        TreeBlockState.__init__(rows, rows.samples, rows.layout)
         return start(rows, bins, query)
 
     monkeypatch.setattr(TreeBlockState, "start", start_anew)
@@ -106,6 +110,7 @@ def test_thresholds_are_in_the_middle_between_the_rows_of_a_node(highest, expect
     is_other = (values >= 50.0) & (values < 100.0)
     y = np.where(is_other, 9.0, values >= 100.0)
     X = np.column_stack([is_other, np.where(values >= 100.0, highest * values, values)])
+    X[50, 1] = 10.0  # Only the first feature separates the groups, so there is no tie.
     model = RandomForestRegressor(1, bootstrap=False, max_leaf_nodes=3).fit(X, y)
     np.testing.assert_allclose(model.predict([[0.0, 60.0], [0.0, 90.0]]), expected, atol=1e-6)
 
@@ -158,7 +163,9 @@ def test_targets_without_information():
     ("arguments", "message"),
     [
         ({"max_features": "all"}, r"max_features=...\) must be an integer"),
-        ({"max_samples": 1.5}, r"max_samples=...\) must be an integer"),
+        ({"max_samples": -1.5}, r"max_samples=...\) must be an integer"),
+        ({"min_samples_leaf": 1.5}, r"min_samples_leaf=...\) must be an integer"),
+        ({"oob_score": True, "bootstrap": False}, "only available if bootstrap=True"),
         ({"max_samples": 9, "bootstrap": False}, "needs bootstrap=True"),
     ],
 )
@@ -172,3 +179,95 @@ def test_the_out_of_bag_score_does_not_depend_on_the_mean_of_the_target():
     X = np.random.default_rng(0).normal(size=(1_000, 3))
     near, far = (RandomForestRegressor(10).fit(X, X[:, 0] + mean).oob_score_ for mean in (0, 1.7e9))
     assert far == pytest.approx(near, abs=0.01)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("criterion", ["gini", "entropy", "poisson", "squared_error"])
+def test_a_tree_of_all_rows_and_features_is_scikit_learns(criterion):
+    is_classifier = criterion in ("gini", "entropy")
+    X, y = draw_rows(250, 0, 4 if is_classifier else None)
+    y, weight = y if is_classifier else np.exp(y), np.random.default_rng(1).uniform(1, 3, 250)
+    settings = {"criterion": criterion, "max_leaf_nodes": 9, "min_samples_leaf": 0.05}
+    forest = RandomForestClassifier if is_classifier else RandomForestRegressor
+    tree = DecisionTreeClassifier if is_classifier else DecisionTreeRegressor
+    ours = forest(1, bootstrap=False, max_features=None, **settings).fit(X, y, weight)
+    theirs, method = tree(**settings).fit(X, y, weight), "predict" + "_proba" * is_classifier
+    np.testing.assert_allclose(getattr(ours, method)(X), getattr(theirs, method)(X), atol=1e-9)
+    np.testing.assert_allclose(ours.feature_importances_, theirs.feature_importances_, atol=1e-9)
+    assert len({*zip(ours.apply(X)[:, 0], theirs.apply(X), strict=True)}) == 9
+
+
+def test_a_node_draws_more_features_if_its_own_are_constant():
+    X, y = np.eye(40), np.arange(40)
+    model = RandomForestClassifier(1, bootstrap=False, max_features=1)
+    with pytest.warns(UserWarning, match="different numbers"):
+        assert model.fit(X, y).score(X, y) == 1.0
+
+
+def test_predictions_stay_within_the_range_of_the_target():
+    X, y = draw_rows(500, 0)
+    found = RandomForestRegressor(7).fit(X, np.clip(y, 0.1, 0.7)).predict(X)
+    assert (found.min(), found.max()) == (pytest.approx(0.1), pytest.approx(0.7))
+    assert 0.1 <= found.min() <= found.max() <= 0.7
+
+
+def test_samples_are_drawn_in_proportion_to_their_weight():
+    y = np.arange(1_000) % 2
+    for unit in (1e-9, 1e3):
+        model = RandomForestRegressor(20).fit(np.zeros((1_000, 1)), y, unit * (1.0 + 8.0 * y))
+        assert model.predict([[0.0]]) == pytest.approx(0.9, abs=0.01)
+    # A heavy sample is drawn many times, so that few of the others are.
+    assert model._ensemble.trees.weights.mean() == pytest.approx(500 * (0.18 + 0.83), rel=0.03)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("n_classes", [3, 2, None])
+def test_out_of_bag_predictions_give_the_out_of_bag_score(n_classes):
+    X, y = draw_rows(300, 0, n_classes)
+    kind = RandomForestClassifier if n_classes else RandomForestRegressor
+    name, metric = (
+        ("oob_decision_function_", accuracy_score) if n_classes else ("oob_prediction_", r2_score)
+    )
+    model = kind(25, oob_score=True).fit(X, y)
+    found, score = getattr(model, name), model.oob_score_
+    assert score == pytest.approx(metric(y, found.argmax(axis=1) if n_classes else found))
+    model.set_params(oob_score=metric).fit(da.from_array(X, chunks=(70, 6)), da.from_array(y, 70))
+    assert model.oob_score_ == pytest.approx(score)
+    np.testing.assert_array_equal(getattr(model, name).compute(), found)
+    assert not hasattr(model.set_params(oob_score=False).fit(X, y), name)
+
+
+@pytest.mark.slow
+def test_one_tree_for_all_classes_is_explained_saved_and_exported(tmp_path):
+    X, y = draw_rows(400, 0, 4)
+    X[:, 2], X[:, 5] = 1.0, np.arange(400) % 7
+    model = RandomForestClassifier(5, categorical_features=[5]).fit(X, y)
+    expected = model.predict_proba(X)
+    assert len(model._ensemble.trees) == 5
+    np.testing.assert_allclose(
+        model.shap_values(X).sum(axis=1) + model.expected_value_, expected, atol=1e-9
+    )
+    model.save(tmp_path / "forest")
+    np.testing.assert_array_equal(dml.load_model(tmp_path / "forest").predict_proba(X), expected)
+    _, found = run_onnx(model, pd.DataFrame(X).add_prefix("x"), tmp_path)
+    np.testing.assert_allclose(found, expected, atol=1e-12)
+
+
+def test_a_warm_start_warns_about_values_outside_its_bins():
+    days = pd.DataFrame({"day": np.arange(200.0), "shop": pd.Categorical(["a", "b"] * 100)})
+    model = RandomForestRegressor(2, warm_start=True).fit(days[:100], days["day"][:100])
+    model.set_params(n_estimators=3).fit(days[1:100:3], days["day"][1:100:3])
+    with pytest.warns(UserWarning, match=r"warm_start=True.*\['day'\]"):
+        model.set_params(n_estimators=4).fit(days[100:], days["day"][100:])
+    other = days[:100].assign(shop=pd.Categorical(["a", "c"] * 50))
+    with pytest.warns(UserWarning, match=r"warm_start=True.*\['shop'\]"):
+        model.set_params(n_estimators=5).fit(other, other["day"])
+
+
+def test_out_of_bag_results_of_a_warm_start_on_other_rows_get_a_warning():
+    rng = np.random.default_rng(0)
+    X, y = rng.normal(size=(100, 2)), rng.normal(size=100)
+    model = RandomForestRegressor(25, warm_start=True, oob_score=True).fit(X, y)
+    model.set_params(n_estimators=27).fit(X, y)
+    with pytest.warns(UserWarning, match="other rows than before"):
+        model.set_params(n_estimators=30).fit(X[::-1], y[::-1])

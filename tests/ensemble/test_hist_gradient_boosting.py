@@ -150,7 +150,7 @@ def test_rows_beside_x_stop_the_fit_and_grow_no_trees(is_lazy):
     rows = [da.from_array(values, chunks=300) for values in (X, y)] if is_lazy else [X, y]
     model.fit(*rows, X_val=other_X, y_val=other_y)
     assert model.n_iter_ < 10
-    assert model.validation_score_[-1] == pytest.approx(
+    assert model.validation_score_[model.best_iteration_] == pytest.approx(
         -log_loss(other_y, model.predict_proba(other_X))
     )
     plain = HistGradientBoostingClassifier(early_stopping=False, max_iter=model.n_iter_).fit(X, y)
@@ -198,7 +198,7 @@ SMALL = np.arange(12.0).reshape(6, 2)
         ({"monotonic_cst": {"a": 1}}, range(6), "not fitted on data with feature names"),
         ({"interaction_cst": [{0, 9}]}, range(6), "feature indices from 0 to 1"),
         ({"interaction_cst": [0, 1]}, range(6), "a list of groups"),
-        ({"scoring": "r2"}, range(6), "use scoring='loss'"),
+        ({"scoring": "r3"}, range(6), "must be 'loss', a name from"),
         ({"max_bins": 256}, range(6), "from 2 to 255"),
         ({"early_stopping": True, "validation_fraction": 6}, range(6), "leaves no rows"),
     ],

@@ -12,14 +12,9 @@ from sklearn.base import clone
 from support.bits import same_bits
 
 from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.query import StaleBlockError
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
-from dask_dml.ensemble._block_state import (
-    BLOCK_STATE,
-    BuildHistograms,
-    StaleBlockError,
-    StartTrees,
-    TreeBlockState,
-)
+from dask_dml.ensemble._block_state import BLOCK_STATE, HistogramQuery, StartTrees, TreeBlockState
 from dask_dml.ensemble._predictor import Trees
 
 
@@ -54,14 +49,15 @@ def fit(request):
     queries, blocks, ask = [], [], LocalExecutor.ask
 
     def record(executor, query, *number):
-        if isinstance(query, StartTrees | BuildHistograms):
+        if isinstance(query, StartTrees | HistogramQuery):
             queries.append(query)
             blocks.append(executor._blocks[1])
         return ask(executor, query, *number)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "ask", record)
-        patch.setattr("dask_dml.ensemble._forest._GROWING_BYTES", 0)  # one tree after the other
+        patch.setattr("dask_dml.ensemble._binning._MIN_BLOCK_VALUES", 1)
+        patch.setattr("dask_dml.ensemble._bagging._GROWING_BYTES", 0)  # one tree after the other
         clone(MODELS[request.param]).fit(X, y)
     block = forget(blocks[0])
     return SimpleNamespace(block=block, queries=queries, answers=[each(block) for each in queries])
@@ -119,7 +115,7 @@ def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, mon
 
 @pytest.mark.parametrize(
     ("owner", "name", "n_calls"),
-    [(TreeBlockState, "_add_leaves", 2), (TreeBlockState, "_locate", 5), (np, "empty", 2)],
+    [(TreeBlockState, "_add_leaves", 2), (TreeBlockState, "locate", 5), (np, "empty", 2)],
 )
 def test_a_query_can_be_asked_again_after_memory_ran_out(fit, monkeypatch, owner, name, n_calls):
     block, function, calls = forget(fit.block), getattr(owner, name), []

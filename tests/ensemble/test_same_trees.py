@@ -19,7 +19,7 @@ from dask_dml.ensemble import (
     HistGradientBoostingRegressor,
     RandomForestClassifier,
 )
-from dask_dml.ensemble import _forest as forests
+from dask_dml.ensemble import _bagging as forests
 from dask_dml.errors import IncompatibleError
 
 RNG = np.random.default_rng(0)
@@ -138,8 +138,8 @@ def test_an_interrupted_fit_goes_on_to_the_same_trees(tmp_path):
 
 @pytest.mark.slow
 def test_an_interrupted_forest_goes_on_to_the_same_trees(tmp_path, monkeypatch):
-    # Two trees of each class grow at a time.
-    monkeypatch.setattr(forests, "_GROWING_BYTES", 4e6)
+    # Two trees grow at a time.
+    monkeypatch.setattr(forests, "_GROWING_BYTES", 4e4)
     settings, rows = {"n_estimators": 6, "max_leaf_nodes": 8}, (X[:2_000], CLASS[:2_000])
     expected = RandomForestClassifier(**settings).fit(*rows)
     assert expected.history_["n_iter"].tolist() == [2, 4, 6]

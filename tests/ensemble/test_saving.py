@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 import numpy as np
 import pytest
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
+from dask_dml.errors import StoreFormatError
 from dask_dml.preprocessing import StandardScaler
 
 
@@ -43,3 +46,22 @@ def test_a_pipeline_is_saved_with_its_trees(tmp_path, rows):
     dml.save(model, tmp_path / "model.zarr")
     found = dml.load_model(tmp_path / "model.zarr").predict(X)
     np.testing.assert_array_equal(found, model.predict(X))
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(f"trees.{name}" for name in ("roots", "columns", "children", "rules")),
+        *(f"binner.{name}" for name in ("columns", "sizes", "starts")),
+    ],
+)
+def test_forged_indices_are_refused_on_loading(tmp_path, rows, name):
+    model = HistGradientBoostingRegressor(max_iter=2).fit(*rows)
+    array = attrgetter(name)(model._ensemble).reshape(-1)
+    for forged in (2**30, array[2] + 1, 0):
+        if name != "trees.columns" or forged == 2**30:  # Another feature would be a valid one.
+            array[2] = forged
+            model.save(tmp_path / "model.zarr", overwrite=True)
+            with pytest.raises(StoreFormatError):
+                dml.load_model(tmp_path / "model.zarr")

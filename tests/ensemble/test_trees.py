@@ -17,7 +17,7 @@ def draw_rows(n_rows, seed):
     X[rng.random(n_rows) < 0.2, 1] = np.nan
     X[:, 2], X[:, 3] = rng.integers(12, size=n_rows), rng.integers(N_LEVELS, size=n_rows)
     effects = np.sin(np.arange(N_LEVELS) ** 2)
-    y = X[:, 0] * effects[X[:, 2].astype(int)] + np.nan_to_num(X[:, 1], nan=2.0)
+    y = (X[:, 0] + 2) * (1 + effects[X[:, 2].astype(int)]) + np.nan_to_num(X[:, 1], nan=2.0)
     return X, y + 2 * effects[X[:, 3].astype(int)]
 
 

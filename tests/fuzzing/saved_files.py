@@ -1,12 +1,15 @@
 """Saved files with flipped, cut, emptied, deleted or swapped parts.
 
-They are refused by an error of this package, or read as they were written.
+They are refused by an error of this package, or read as they were written. Models are also forged,
+with valid checksums. Those may predict anything or raise an error, but must not crash or hang.
 """
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,8 +21,13 @@ import scipy.sparse
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml.cluster import KMeans
+from dask_dml.decomposition import PCA
+from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 from dask_dml.linear_model import LogisticRegression, Ridge
-from dask_dml.preprocessing import StandardScaler, TableVectorizer
+from dask_dml.naive_bayes import GaussianNB
+from dask_dml.preprocessing import SplineTransformer, StandardScaler, TableVectorizer
 
 X = np.sin(np.arange(240.0) ** 1.1).reshape(80, 3)
 Y = X[:, 0] > np.cos(np.arange(80.0))
@@ -113,7 +121,77 @@ def damage(random: np.random.Generator, folder: Path, may_swap: bool) -> str:
     return f"{how} {file.relative_to(folder)} at {at}"
 
 
+# Pipelines to forge, and the rows that they are fitted on and then used with.
+FORGED = {
+    "boosting": ([HistGradientBoostingClassifier(max_iter=4, min_samples_leaf=2)], SPARSE),
+    "forest": ([TableVectorizer(for_trees=True), RandomForestClassifier(4)], TABLE),
+    "linear": ([TableVectorizer(), LogisticRegression()], TABLE),
+    "clusters": ([PCA(2), KMeans(3)], X),
+    "sparse clusters": ([KMeans(3)], SPARSE),
+    "splines": ([StandardScaler(), SplineTransformer(), GaussianNB()], X),
+}
+ODD_NUMBERS = (-(2**31), -1, 0, 1, 2, 3, 7, 255, 65_536, 2**24, 2**62)
+
+
+@cache
+def read_pipeline(kind: str) -> tuple[dict[str, np.ndarray], dict]:
+    """Return the arrays and the attributes of a saved pipeline."""
+    steps, rows = FORGED[kind]
+    with TemporaryDirectory(prefix="fuzzing-") as folder:
+        dml.save(make_pipeline(*steps).fit(rows, np.arange(80) % 3), f"{folder}/model")
+        return load_arrays(f"{folder}/model")
+
+
+def list_places(data) -> list[tuple]:
+    """Return the container and the key of every value in nested lists and dicts."""
+    items = data.items() if isinstance(data, dict) else enumerate(data)
+    nested = [(key, v) for key, v in items if key != "environment"]
+    below = (list_places(value) for _, value in nested if isinstance(value, dict | list))
+    return [(data, key) for key, _ in nested] + [place for places in below for place in places]
+
+
+def alter(random: np.random.Generator, value):
+    """Return a value of a similar kind with other entries, another size or another dtype."""
+    odd = ODD_NUMBERS[random.integers(len(ODD_NUMBERS))]
+    if isinstance(value, list):
+        return value[:-1] if random.random() < 0.5 else value + value[-1:]
+    if not isinstance(value, np.ndarray):
+        return odd
+    how = random.choice(["entry", "entry", "shift", "shuffle", "cut", "widen", "flatten"])
+    if how in ("cut", "widen") and value.ndim:
+        axis = int(random.integers(value.ndim))
+        kept = np.arange(value.shape[axis] + (1 if how == "widen" else -1))
+        return value.take(kept, axis, mode="wrap") if value.size else value
+    flat = value.astype(np.int64 if value.dtype.kind in "iub" else np.float64).ravel()
+    if how == "shuffle":
+        random.shuffle(flat)
+    elif flat.size:
+        at = random.integers(flat.size)
+        flat[at] = flat[at] + random.choice([-1, 1]) if how == "shift" else odd
+    return flat if how == "flatten" else flat.reshape(value.shape)
+
+
+def forge(random: np.random.Generator, folder: Path, kind: str) -> None:
+    """Save a pipeline with altered contents, load it, and call all that reads them."""
+    (arrays, attributes), rows = deepcopy(read_pipeline(kind)), FORGED[kind][1]
+    for _ in range(random.integers(1, 3)):
+        places = list_places(arrays if random.random() < 0.5 else attributes)
+        container, key = places[random.integers(len(places))]
+        container[key] = alter(random, container[key])
+    save_arrays(folder / "forged", arrays, attributes)
+    try:
+        model = dml.load_model(folder / "forged")
+    except dml.errors.DaskDMLError:
+        return
+    for name in ("predict", "transform", "shap_values", "apply"):
+        with suppress(Exception):
+            getattr(model[-1], name)(model[:-1].transform(rows) if len(model) > 1 else rows)
+
+
 def attempt(random: np.random.Generator, folder: Path) -> None:
+    if random.random() < 0.5:
+        forge(random, folder, str(random.choice(list(FORGED))))
+        return
     kind = str(random.choice(list(KINDS)))
     source, expected = saved(kind)
     copy = folder / "saved"

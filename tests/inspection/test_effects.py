@@ -7,7 +7,7 @@ import pytest
 import scipy.stats
 
 from dask_dml._matrix.statistics import column_statistics, indicator_statistics
-from dask_dml.inspection._profile import (
+from dask_dml.inspection._effects import (
     SIGNIFICANCE,
     mean_difference,
     proportion_difference,

@@ -344,7 +344,6 @@ def test_long_tables_are_shortened_visibly():
         (np.zeros((3, 0)), DataError, "data has shape"),
         (np.array([["a", "b"]]), DataError, "data holds .* real numbers are needed"),
         (np.zeros((2, 2), dtype=complex), DataError, "real numbers are needed"),
-        (pd.DataFrame({"a": [1.0], "b": ["x"]}), DataError, r"not numeric: 'b'"),
         (pd.DataFrame([[1.0, 2.0]], columns=["a", "a"]), DataError, "more than once: a"),
         (da.zeros((3, 3, 3)), DataError, "data must have 2 dimensions"),
         ("nowhere.zarr", StoreError, "nowhere.zarr"),

@@ -160,7 +160,7 @@ def test_early_stopping_watches_rows_that_take_no_steps():
         (lambda X, y: SGDClassifier().fit(X, y, coef_init=[[1.0]]), "coef_init does not match"),
         (lambda X, y: SGDClassifier().partial_fit(X, y), "classes must be passed"),
         (lambda X, y: SGDClassifier().partial_fit(X, y, classes=[1, 2]), r"labels \[0\]"),
-        (lambda X, y: SGDRegressor().fit(1e120 * X, y), "epoch #1.*smaller eta0"),
+        (lambda X, y: SGDRegressor().fit(1e120 * X, y), "epoch #1.*smaller learning rate"),
         (
             lambda X, y: SGDRegressor(early_stopping=True, validation_fraction=0.999).fit(X, y),
             "leaves none of 200 rows",
@@ -178,8 +178,8 @@ def test_bad_arguments_are_named(call, match):
     [
         (
             SGDClassifier(),
-            {"topology": "peer-to-peer"},
-            "SGDClassifier cannot be fitted peer-to-peer",
+            {"topology": "peer-to-peer", "rule": "plain"},
+            "SGDClassifier cannot use rule='plain'",
         ),
         (
             SGDClassifier(),

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
-import sys
 import threading
 from functools import partial
 
-import psutil
+import numpy as np
 import pytest
-from distributed import Client, wait
-from support.clusters import start_cluster, workers_of
+from distributed import wait
+from support.clusters import workers_of
 
+import dask_dml as dml
 from dask_dml._distributed import rpc as calls
-from dask_dml._distributed.faults.monitor_client import MonitorClient
-from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._distributed.tasks import TaskSubmitter
+from dask_dml.ensemble import HistGradientBoostingRegressor
+from dask_dml.ensemble._block_state import StartTrees
 from dask_dml.errors import FitError
 
 FIRST_CALL = 2
@@ -31,14 +33,13 @@ def data(client, problem):
 
 @pytest.fixture
 def called(monkeypatch):
-    """The answers of all calls, but for those made before workers have their helper plugins."""
+    """The answers of all calls."""
     answers = []
     call = calls.RPCClient.call
 
     def record(*arguments):
         answer = call(*arguments)
-        if answer.done or answer.undone:
-            answers.append(answer)
+        answers.append(answer)
         return answer
 
     monkeypatch.setattr(calls.RPCClient, "call", record)
@@ -55,12 +56,9 @@ def on_worker(client, worker, function):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_on_this_machine", [True, False])
 def test_short_rounds_go_by_call_with_the_same_bits(
-    client, data, descent, expected, same_bits, called, monkeypatch, is_on_this_machine
+    client, data, descent, expected, same_bits, called
 ):
-    # Workers elsewhere are called by way of the scheduler.
-    monkeypatch.setattr(WorkerRegistry, "are_on_this_machine", is_on_this_machine)
     fitted = descent().fit(*data)
     same_bits(fitted, expected)
     assert len(called) >= len(fitted.history_) - 4
@@ -140,23 +138,25 @@ def test_what_a_call_raises_is_raised_by_the_task(client, data, descent, called,
 
 
 @pytest.mark.slow
-def test_without_the_fault_monitor_rounds_go_by_tasks(
-    client, data, descent, expected, same_bits, called, monkeypatch
-):
-    monkeypatch.setattr(MonitorClient, "_open", lambda self, policy: None)
-    same_bits(descent().fit(*data), expected)
-    assert called == []
+def test_calls_do_not_need_the_fault_monitor(client, data, descent, expected, same_bits, called):
+    unwatched = dml.Runtime(faults=dml.FaultPolicy(monitor=False))
+    same_bits(descent(runtime=unwatched).fit(*data), expected)
+    assert len(called) >= len(expected.history_) - 4
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="others cannot choose cores")
-def test_calls_leave_the_threads_of_a_worker_with_several_as_they_are(problem, descent, called):
-    def describe_threads():
-        numbers = [thread.id for thread in psutil.Process().threads()]
-        return {(os.sched_getscheduler(n), *sorted(os.sched_getaffinity(n))) for n in numbers}
+def test_requests_by_tasks_do_not_grow_with_the_trees(client, problem, local, monkeypatch):
+    def fit(runtime):
+        model = HistGradientBoostingRegressor(max_iter=12, max_leaf_nodes=4, runtime=runtime)
+        return model.fit(problem.lazy(problem.X), problem.lazy(problem.number))
 
-    with start_cluster({"a": {"nthreads": 4}}) as cluster, Client(cluster) as client:
-        descent().fit(problem.lazy(problem.X), problem.lazy(problem.three))
-        (found,) = client.run(describe_threads).values()
-    assert called
-    assert len(found) == 1
+    def record(self, function, query, *arguments, **options):
+        if isinstance(query, StartTrees):
+            sizes.append(len(pickle.dumps(query)))
+        return submit(self, function, query, *arguments, **options)
+
+    sizes, submit = [], TaskSubmitter.submit
+    monkeypatch.setattr(TaskSubmitter, "submit", record)
+    monkeypatch.setattr(calls, "MAX_ROUND_S", 0.0)
+    np.testing.assert_array_equal(fit(None).predict(problem.X), fit(local).predict(problem.X))
+    assert sizes[-1] <= 1.2 * sizes[4]

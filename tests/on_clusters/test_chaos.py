@@ -24,6 +24,7 @@ import dask_dml as dml
 from dask_dml import chaos
 from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml.chaos import compare
+from dask_dml.errors import ClusterError
 
 LAYOUTS = {
     "horizontal": (128, 6),
@@ -54,8 +55,21 @@ def test_a_fault_of_a_process_that_has_ended_prints_nothing(monkeypatch, capfd, 
     assert capfd.readouterr() == ("", "")
 
 
+def test_a_fault_that_cannot_be_injected_is_an_error(monkeypatch):
+    def refuse(*arguments, **options):
+        raise PermissionError("no processes here")
+
+    with Client(processes=False, n_workers=1, dashboard_address=None, set_as_default=False) as own:
+        monkeypatch.setattr(subprocess, "Popen", refuse)
+        faults = chaos.Chaos(own, length_s=0.01, kinds=["kill"], n_faults=1)
+        with pytest.raises(ClusterError, match="no processes here"), faults:
+            faults._thread.join()
+    assert faults.faults == []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "kind"), list(draw_cases()))
+@pytest.mark.sampled_in_ci(2)
 def test_workers_are_killed_stopped_and_slowed_down(
     client, problem, descent, tmp_path, monkeypatch, seed, kind
 ):

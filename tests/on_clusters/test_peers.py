@@ -39,7 +39,7 @@ def check(sorted_rows, local):
     return fit_and_compare
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_peers_and_groups_reach_the_optimum(client, check):
     first, second = workers_of(client)
     check(topology="peer-to-peer", mixing=[[0.6, 0.4], [0.4, 0.6]])

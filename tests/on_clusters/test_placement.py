@@ -175,6 +175,7 @@ def test_tasks_have_the_names_that_the_dashboard_shows(client, problem):
 @pytest.mark.slow
 def test_large_theta_goes_to_the_workers_once(client, local, same_bits, monkeypatch):
     """20,000 columns: 320 kB a request, which would be sent with every task."""
+    monkeypatch.setattr("dask_dml._distributed.rpc.MAX_ROUND_S", 0.0)  # all rounds use tasks
     rng = np.random.default_rng(0)
     X = rng.normal(size=(64, 20_000)).astype(np.float32)
     y = (X[:, 0] + 0.1 * rng.normal(size=64) > 0).astype(int)

@@ -18,6 +18,7 @@ from fuzzing.programs import Program
     ],
     ids=lambda choices: choices["model"],
 )
+@pytest.mark.sampled_in_ci(1)
 def test_a_program_agrees_with_pandas_and_scikit_learn(client, choices, tmp_path):
     program = Program(np.random.default_rng(1), tmp_path)
     program.run(source="Parquet", split="at random", fit="plain", **choices)

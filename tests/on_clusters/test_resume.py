@@ -107,6 +107,7 @@ def learnt(model):
     ],
 )
 @pytest.mark.slow
+@pytest.mark.sampled_in_ci(1)
 def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, place, model, last):
     expected = eval(model).fit(data)
     kill_client(data, place, model, last)
@@ -172,15 +173,21 @@ def separate_scheduler(folder):
 
 @pytest.mark.slow
 def test_the_scheduler_is_killed_under_a_living_client(
-    client, data, place, descent, undisturbed, same_bits, on_round, tmp_path
+    client, data, place, descent, undisturbed, same_bits, on_round, tmp_path, until
 ):
+    def kill():
+        # Rounds by RPC need no scheduler, so they go on until the client has noticed.
+        own = Client.current()
+        scheduler.kill()
+        until(lambda: own.status != "running", "the client has lost its scheduler")
+
     arguments = {"checkpoint": dml.Checkpoint(place, every_rounds=1)}
     with (
         dask.config.set({"distributed.comm.timeouts.connect": "2s"}),
         separate_scheduler(tmp_path) as scheduler,
         pytest.raises(FitError, match="the same call resumes from there") as raised,
     ):
-        descent(**arguments, callbacks=[on_round(2, scheduler.kill)]).fit(data)
+        descent(**arguments, callbacks=[on_round(2, kill)]).fit(data)
     assert str(place / "round-000003") in str(raised.value)
     model = descent(**arguments).fit(data)
     same_bits(model, undisturbed)

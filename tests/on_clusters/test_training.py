@@ -52,18 +52,26 @@ def test_an_asynchronous_fit_reaches_the_optimum(client, data, local, transport)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["tcp", "udp"])
-def test_stochastic_steps_need_not_wait(client, problem, local, transport):
+@pytest.mark.parametrize(
+    "plan",
+    [
+        {"consistency": "async"},
+        {"consistency": "async", "transport": "udp"},
+        {"topology": "peer-to-peer"},
+    ],
+    ids=str,
+)
+def test_stochastic_steps_need_no_driver(client, problem, local, plan):
     X = (problem.X - problem.X.mean(axis=0)) / problem.X.std(axis=0)
     data = problem.lazy(X), problem.lazy(problem.two)
     model = SGDClassifier(loss="log_loss", alpha=0.1, max_iter=50, tol=None)
-    model.set_params(runtime=dml.Runtime(consistency="async", transport=transport)).fit(*data)
+    model.set_params(runtime=dml.Runtime(**plan)).fit(*data)
     exact = LogisticRegression(C=1.0 / (0.1 * len(problem.X)), runtime=local).fit(*data)
     np.testing.assert_allclose(model.coef_, exact.coef_, atol=0.02)
     assert len(model.history_) == model.n_iter_ == 50
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client, monkeypatch):
     n_rows, n_columns = 2_000, 70_000
     rng, hosts, handle = np.random.default_rng(0), [], Rendezvous.handle

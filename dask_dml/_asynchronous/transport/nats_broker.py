@@ -20,15 +20,24 @@ from dask_dml._asynchronous.transport.sockets import open_port
 from dask_dml.errors import TransportError
 
 _START_TIMEOUT_S = 20.0
-# This script restarts the server if it dies. It kills the server when the script's standard input
+# This program restarts the server if it dies. It kills the server when its own standard input
 # closes, so the server cannot outlive this process. The server's configuration contains a secret
-# token, so it is passed through a pipe; other users could read a command-line argument.
-_SCRIPT = """
-(
-    trap 'kill -KILL $!; wait; exit' TERM
-    while :; do printf %s "$DML_BROKER" | "$0" -c /dev/stdin & wait $!; sleep 1 & wait $!; done
-) &
-read _; kill $!; wait
+# token, so it goes into a private folder; other users could read a command-line argument.
+_SUPERVISOR = """
+import os, pathlib, signal, subprocess, sys, tempfile, threading
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+closed = threading.Event()
+threading.Thread(target=lambda: (sys.stdin.read(), closed.set())).start()
+with tempfile.TemporaryDirectory() as folder:
+    settings = pathlib.Path(folder, "nats.conf")
+    settings.write_text(os.environ["DML_BROKER"])
+    while not closed.is_set():
+        server = subprocess.Popen([sys.argv[1], "-c", settings], stdin=subprocess.DEVNULL)
+        while server.poll() is None and not closed.wait(0.2):
+            pass
+        server.kill()
+        server.wait()
+        closed.wait(1.0)
 """
 
 
@@ -74,7 +83,7 @@ class LocalBroker:
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
         self._process = subprocess.Popen(
-            ["/bin/sh", "-c", _SCRIPT, str(self._program)],
+            [sys.executable, "-I", "-c", _SUPERVISOR, str(self._program)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

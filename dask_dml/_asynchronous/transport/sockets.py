@@ -9,9 +9,8 @@ import ssl
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from dask_dml._asynchronous.transport.message import (
@@ -70,15 +69,6 @@ class TCPClient:
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
         """Send a message and return the reply; see `Transport.call`."""
-        return self.send(to, message, timeout_s)(timeout_s)
-
-    def send(
-        self, to: str, message: Message, timeout_s: float
-    ) -> Callable[[float], Message | None]:
-        """Send a message without waiting for the reply.
-
-        Returns a function that takes a timeout in seconds and waits for the reply.
-        """
         pieces, connection = encode_in_pieces(message), None
         with self._lock:
             if self._idle[to]:
@@ -87,26 +77,15 @@ class TCPClient:
             connection = connection or self._connect(to, timeout_s)
             connection.settimeout(timeout_s)
             _send(connection, pieces)
-        except (OSError, MessageError) as error:
-            self._give_up(to, connection, error)
-            return lambda _: None
-        return partial(self._wait, to, connection)
-
-    def _wait(self, to: str, connection: socket.socket, timeout_s: float) -> Message | None:
-        try:
-            connection.settimeout(timeout_s)
             reply = _receive(connection)
         except (OSError, EOFError, MessageError) as error:
-            self._give_up(to, connection, error)
+            logger.info("%s did not answer: %s", to, error)
+            if connection is not None:
+                self._close_connection(connection)
             return None
         with self._lock:
             self._idle[to].append(connection)
         return reply
-
-    def _give_up(self, to: str, connection: socket.socket | None, error: Exception) -> None:
-        logger.info("%s did not answer: %s", to, error)
-        if connection is not None:
-            self._close_connection(connection)
 
     def get_connection_error(self, to: str) -> str:
         """Describe why the last connection attempt failed; see `Transport.get_connection_error`."""
@@ -167,7 +146,6 @@ class TCPTransport(TCPClient, Transport):
     """A TCP client that also serves incoming requests, over TLS if the cluster uses it.
 
     - ``server_tls``, ``client_tls``: the cluster's TLS contexts.
-    - ``after_reply``: called with the connection after each reply, before the next read.
     - ``dropped``: an attribute that counts the dropped messages by reason.
     """
 
@@ -178,10 +156,9 @@ class TCPTransport(TCPClient, Transport):
         key: bytes,
         server_tls: ssl.SSLContext | None = None,
         client_tls: ssl.SSLContext | None = None,
-        after_reply: Callable[[socket.socket], None] = lambda _: None,
     ) -> None:
         super().__init__(key, client_tls)
-        self._handler, self._server_tls, self._after_reply = handler, server_tls, after_reply
+        self._handler, self._server_tls = handler, server_tls
         self._listener = open_port(host)
         self._open.add(self._listener)
         self.address = f"{host}|{self._listener.getsockname()[1]}"
@@ -216,7 +193,6 @@ class TCPTransport(TCPClient, Transport):
             self._track(accepted)
             while True:
                 _send(accepted, encode_in_pieces(self._handler(_receive(accepted))))
-                self._after_reply(accepted)
         except EOFError:
             pass  # the client closed the connection
         except MessageError as error:
@@ -270,7 +246,8 @@ class UDPTransport(TCPTransport):
         self._own_handler = handler
         self._datagram_lock = threading.Lock()
         self._socket = socket.socket(self._listener.family, socket.SOCK_DGRAM)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        with suppress(OSError):  # Linux limits the size silently, but macOS may refuse it.
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._socket.setblocking(False)
         self._socket.bind((host, 0))
         self._open.add(self._socket)
@@ -290,7 +267,10 @@ class UDPTransport(TCPTransport):
     def _handle_after_datagrams(self, message: Message) -> Message:
         with self._datagram_lock, suppress(OSError):  # raised if the socket is drained or closed
             for _ in range(_MAX_DATAGRAMS):
-                datagram = self._socket.recv(_READ_BYTES)
+                try:
+                    datagram = self._socket.recv(_READ_BYTES)
+                except ConnectionResetError:  # Windows reports an earlier send to a dead peer.
+                    continue
                 if rejection := self._authenticator.verify(self.address, datagram):
                     self.dropped[rejection] += 1
                 else:

@@ -13,6 +13,7 @@ import pandas as pd
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
 
+from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.columns.encoders import FEW_ROWS, NamedBlock
@@ -166,6 +167,43 @@ class FrameCategories:
                 self._refuse_codes(frame.iloc[:, column], column)
             frame.isetitem(column, encoded)
         return frame
+
+    def encode_few_rows(self, X: Any) -> NDArray[np.float64] | None:
+        """Like `encode`, but without the overhead of pandas.
+
+        Returns None unless X is a short DataFrame of floats and categoricals, as `TableVectorizer`
+        makes them.
+        """
+        if not (is_frame(X) and 0 < len(X) <= FEW_ROWS):
+            return None
+        arrays = column_arrays(X)
+        encoded = np.empty((len(X), len(arrays)))
+        for j, array in enumerate(arrays):
+            if j in self.names and isinstance(array, pd.Categorical):
+                encoded[:, j] = self._get_recoding(j, array.dtype)[array.codes]
+            elif j not in self.names and type(array) is np.ndarray and array.dtype.kind == "f":
+                encoded[:, j] = array
+            else:
+                return None
+        return encoded
+
+    @cached_property
+    def _recodings(self) -> dict[int, tuple[Any, NDArray[np.float64]]]:
+        """For each column, the dtype that it had last, and the result of `_get_recoding`."""
+        return {}
+
+    def _get_recoding(self, column: int, dtype: Any) -> NDArray[np.float64]:
+        """Return our code for each of a dtype's categories, followed by NaN for missing values."""
+        known, codes = self._recodings.get(column, (None, np.empty(0)))
+        if known is not dtype:
+            given = [*dtype.categories.tolist(), None]
+            found = read_codes(given, self._codes[column], NO_CATEGORY, NO_CATEGORY)
+            codes = np.where(found == NO_CATEGORY, np.nan, found)
+            self._recodings[column] = dtype, codes
+        return codes
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"names": self.names}  # without the caches
 
     def _refuse_codes(self, values: pd.Series[Any], column: int) -> None:
         """Raise DataError if a column held text categories during `fit` but now holds numbers.

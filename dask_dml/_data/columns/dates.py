@@ -20,6 +20,8 @@ Days: TypeAlias = NDArray[np.float64]  # days since 1970, with NaN for missing t
 Times: TypeAlias = NDArray[np.datetime64]
 
 YEAR_DAYS = 365.25
+# Leap years shift a date by up to this much, relative to a year of average length.
+LEAP_SHIFT_DAYS = 0.75
 # Names of the numeric (not one-hot) calendar features.
 DAYS, DAY_OF_MONTH, TREND = "days", "day of month", "trend"
 # How many days the training data must span before the effect of each date part is applied to dates
@@ -93,8 +95,7 @@ class TrainingPeriod:
         is_outside = np.abs(beyond) > self.margin
         if not self.repeats("month"):
             return np.where(is_outside, np.nan, nearest)
-        # Leap years shift a date by up to 0.75 days relative to a year of average length.
-        years = np.sign(beyond) * np.maximum(np.ceil((np.abs(beyond) - 0.75) / YEAR_DAYS), 1.0)
+        years = np.sign(beyond) * np.ceil((np.abs(beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(1.0)
         moved = np.clip(_move_by_years(days, -years), self.first, self.last)
         return np.where(is_outside, moved, nearest)
 

@@ -26,12 +26,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import dates
 from dask_dml._data.columns.dates import DAY_OF_MONTH, DAYS, TREND, TrainingPeriod
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.dtypes import (
     ANY_FORM,
     Column,
+    as_list,
     category_name,
     plain_name,
     read_codes,
@@ -39,6 +41,7 @@ from dask_dml._data.dtypes import (
     read_times,
 )
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._utils.serialization import get_fields
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -53,12 +56,12 @@ RowMask: TypeAlias = NDArray[np.bool_]
 # Highly skewed columns are clipped at this many standard deviations from the mean, since larger
 # values slow down Newton's method. Such a column also gets an unclipped log-transformed feature,
 # which preserves the extreme values.
-_CLIP_STDS = 5.0
+CLIP_STDS = 5.0
 MISSING, OTHER = "missing", "other"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
 # Mean and standard deviation of the day of the month.
-_MEAN_DAY, _DAY_DEVIATION = 15.7, 8.8
+MEAN_DAY, DAY_DEVIATION = 15.7, 8.8
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
@@ -176,7 +179,7 @@ class NumberEncoder:
             codes[:, 0] = np.where(at >= 0, codes_of_known[at], codes[:, 0])
         scaled = [(parsed - self.center) / self.scale]
         if self.logarithm is not None or self.categories:
-            np.clip(scaled[0], -_CLIP_STDS, _CLIP_STDS, out=scaled[0])
+            np.clip(scaled[0], -CLIP_STDS, CLIP_STDS, out=scaled[0])
         if self.logarithm is not None:
             scaled.append(self.logarithm(parsed))
         for j, column in enumerate(scaled):
@@ -362,7 +365,7 @@ class TimeEncoder:
                 years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
                 scaled = years * (2.0 * dates.YEAR_DAYS / self.scale)
             else:
-                scaled = (parts[DAY_OF_MONTH] - _MEAN_DAY) / _DAY_DEVIATION
+                scaled = (parts[DAY_OF_MONTH] - MEAN_DAY) / DAY_DEVIATION
             numbers[:, j] = np.where(is_unknown if slope == DAYS else missing, 0.0, scaled)
         cycles = self.parts if self.training is None else self.training.choose_cycles(self.parts)
         for group, (part, training_values) in enumerate(self.parts.items()):
@@ -498,6 +501,10 @@ class TableEncoder:
     dtype: Any = np.float32
     pairs: Sequence[Pair] = ()
 
+    def __getstate__(self) -> dict[str, Any]:
+        # The cached properties are left out, since skops rejects their pandas objects.
+        return get_fields(self) or {}
+
     @cached_property
     def columns(self) -> dict[str, None]:
         """Names of the columns that are encoded, in order."""
@@ -546,14 +553,16 @@ class TableEncoder:
         Extra columns are ignored, and the order of the columns does not matter. Raises DataError if
         a required column is missing.
         """
-        self.check_columns(table if isinstance(table, Mapping) else table.columns)
+        names = [*map(str, table if isinstance(table, Mapping) else table.columns.tolist())]
+        self.check_columns(names)
         columns: Mapping[str, Any]
         if isinstance(table, Mapping):
             columns, n_rows = table, len(next(iter(table.values())))
         else:
-            names, n_rows = map(str, table.columns), len(table)
+            n_rows = len(table)
             if n_rows <= FEW_ROWS:
-                columns = dict(zip(names, table.to_numpy(dtype=object).T.tolist(), strict=True))
+                arrays = zip(names, column_arrays(table), strict=True)
+                columns = {name: as_list(a) for name, a in arrays if name in self.columns}
             else:
                 columns = {
                     name: table.iloc[:, j] for j, name in enumerate(names) if name in self.columns
@@ -616,12 +625,14 @@ class FrameEncoder(TableEncoder):
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> pd.DataFrame:
         import pandas as pd
+        from pandas.api.internals import create_dataframe_from_blocks
 
         block, n_numbers = self.encode_block(table, inspect), self.n_numbers
-        index = None if isinstance(table, Mapping) else table.index
-        numbers = pd.DataFrame(block.numbers, index, self.names[:n_numbers])
-        pairs = zip(block.codes.T, self._types, strict=True)
-        columns = [pd.Categorical.from_codes(codes, dtype=dtype) for codes, dtype in pairs]
-        categorical = pd.DataFrame(dict(enumerate(columns)), index)
-        categorical.columns = self.names[n_numbers:]
-        return pd.concat([numbers, categorical], axis=1)
+        index = pd.RangeIndex(len(block)) if isinstance(table, Mapping) else table.index
+        # The ordinary constructors of pandas would take a millisecond, even for a single row.
+        blocks: list[Any] = [(block.numbers.T, np.arange(n_numbers))] if n_numbers else []
+        for j, dtype in enumerate(self._types):
+            column = pd.Categorical.from_codes(block.codes[:, j], dtype=dtype, validate=False)
+            blocks.append((column, np.array([n_numbers + j])))
+        frame: pd.DataFrame = create_dataframe_from_blocks(blocks, index.view(), self.names.view())
+        return frame

@@ -71,6 +71,7 @@ class ColumnSchema:
     - ``has_offset``: whether the times had a UTC offset. If None, new data is not checked for this.
     - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
       not checked for this.
+    - ``type``: the type of the values; see `type_of`.
     """
 
     missing: float
@@ -79,6 +80,7 @@ class ColumnSchema:
     is_guess: bool = False
     has_offset: bool | None = None
     is_duration: bool | None = None
+    type: str = ""
 
 
 def learn_schema(
@@ -112,7 +114,9 @@ def _learn_column(
         column.category_counts[x] for x in MISSING_MARKS.difference(categories)
     )
     n_rare = n_rows - n_missing - sum(column.category_counts[each] for each in categories)
-    schema = ColumnSchema(n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess)
+    schema = ColumnSchema(
+        n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess, type=column.type
+    )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
         has_both = column.type == "mixed" or (
@@ -269,7 +273,7 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
     offset. Returns "" if there is no such difference.
     """
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
-        if not (schema.is_duration or isinstance(values, list)) and values.dtype.kind in "biuf":
+        if not schema.is_duration and _are_plain_numbers(values):
             return ""
         kinds = [type(value) for value in _representatives(values)]
         durations = [issubclass(kind, timedelta | np.timedelta64) for kind in kinds]
@@ -292,6 +296,12 @@ def _compare_kinds(encoder: Encoder, schema: ColumnSchema, values: Column) -> st
             if schema.has_offset and is_text and not has_offset and _is_time(value):
                 return "times without an offset count as UTC, but those in training had one: add it"
     return ""
+
+
+def _are_plain_numbers(values: Column) -> bool:
+    if isinstance(values, list):
+        return {*map(type, values)} <= {float, int, bool}
+    return bool(values.dtype.kind in "biuf")
 
 
 def _representatives(values: Column, has_text: bool = False) -> list[Any]:

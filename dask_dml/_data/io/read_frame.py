@@ -298,7 +298,7 @@ class _ParquetSchema:
 def _open_parquet(files: Sequence[File]) -> OpenedTable:
     import dask.dataframe as dd
 
-    pa, scan = arrow(), delayed(_scan_parquet, pure=False)
+    pa, scan = arrow(), delayed(scan_parquet, pure=False)
     scans = run([scan(file) for file in files], is_local=False)
     schemas = [schema for _, schema in scans]
     names = _common_columns(files, [schema.columns for schema in schemas])
@@ -330,7 +330,7 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     return OpenedTable(frame, parts, verbatim)
 
 
-def _scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
+def scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
     """Read a Parquet file's footer, and return a list of partitions and the file's schema.
 
     Consecutive row groups are combined into partitions of about `_PART_BYTES`.

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import BlockGrid, Layout
+from dask_dml._data.dask_arrays import mark_federated
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import DatasetView, choose_row_chunks, select_rows
@@ -405,8 +406,7 @@ class JoinedRows(DatasetView):
         edges = np.cumsum([0, *(len(party.dataset.grid.row_chunks) for party in self.owners)])
         pairs = zip(self.owners, pairwise(edges.tolist()), strict=True)
         parts = [reader.pin(party.name, blocks.blocks[slice(*rows)]) for party, rows in pairs]
-        kept: da.Array = da.concatenate(parts)
-        return kept
+        return mark_federated(da.concatenate(parts))
 
     def with_features(self, X: da.Array) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.

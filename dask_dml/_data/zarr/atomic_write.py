@@ -36,6 +36,7 @@ import psutil
 import zarr
 from numpy.typing import NDArray
 
+from dask_dml._data.zarr.archive import is_archive, new_archive, open_model
 from dask_dml._data.zarr.locations import (
     METADATA_FILES,
     StoreLocation,
@@ -56,6 +57,7 @@ from dask_dml._data.zarr.store import (
     write_manifest,
     write_whole,
 )
+from dask_dml._utils.paths import retry_if_locked
 from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError
 
 logger = logging.getLogger(__name__)
@@ -84,6 +86,10 @@ def save_arrays(
 
     The arrays may have any shape. Raises DataError unless they hold numbers, booleans or strings.
     """
+    if is_archive(store):
+        with new_archive(store, overwrite, storage_options) as folder:
+            save_arrays(folder, arrays, attributes)
+        return
     location = resolve_location(store, storage_options)
     plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
     with staged_write(location, overwrite, "model") as group:
@@ -104,7 +110,7 @@ def load_arrays(
 
     Raises StoreFormatError if the store does not exist or is incomplete.
     """
-    location = resolve_location(store, storage_options)
+    location = open_model(store, storage_options)
 
     def read(
         arrays: dict[str, ZarrArray], manifest: dict[str, Any]
@@ -278,7 +284,9 @@ def _move_into_place(
         assert location.folder is not None
         folder = location.folder.resolve()
         try:
-            sibling.rename(folder)
+            with suppress(OSError):
+                folder.rmdir()  # Windows does not rename onto an empty folder.
+            retry_if_locked(sibling.rename, folder)
         except OSError:
             if not folder.exists():
                 raise
@@ -292,7 +300,7 @@ def _move_into_place(
     if sibling is None:
         return written
     version = f"version-{read_manifest(written)['uid']}"
-    sibling.rename(folder / version)
+    retry_if_locked(sibling.rename, folder / version)
     return location.at(version)
 
 
@@ -331,12 +339,8 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
 
 def _this_process() -> dict[str, Any]:
     """Describe this process, so that other processes can check whether it is still running."""
-    return {
-        "machine": _this_machine(),
-        "pid": os.getpid(),
-        "started_s": psutil.Process().create_time(),
-        "began_s": time.time(),
-    }
+    # The start time of the process is left out: in a private model, it would reveal the fit's time.
+    return {"machine": _this_machine(), "pid": os.getpid(), "began_s": time.time()}
 
 
 def _this_machine() -> str:
@@ -361,4 +365,5 @@ def is_running(writer: dict[str, Any], now_s: float) -> bool:
         return False
     except psutil.AccessDenied:
         return True
-    return abs(started_s - float(writer["started_s"])) < _CLOCK_STEP_S
+    # A process that started later has merely been given the same PID.
+    return started_s < float(writer["began_s"]) + _CLOCK_STEP_S

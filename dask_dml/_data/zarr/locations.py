@@ -36,7 +36,7 @@ from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipSto
 
 from dask_dml._compat.zarr import sync
 from dask_dml._utils.config import read_setting
-from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.paths import LOCK_PAUSES_S, as_local_path, is_locked, without_secrets
 from dask_dml.errors import IncompatibleError, StoreError
 
 logger = logging.getLogger(__name__)
@@ -317,6 +317,20 @@ class RemoteStore(Store):
             _filesystem(self.whole).invalidate_cache()
 
 
+class FolderStore(LocalStore):
+    """A local folder whose writes wait if Windows has locked the file that they replace."""
+
+    async def set(self, key: str, value: Buffer) -> None:
+        for pause_s in LOCK_PAUSES_S:
+            try:
+                return await super().set(key, value)
+            except OSError as error:
+                if not is_locked(error):
+                    raise
+                await asyncio.sleep(pause_s)
+        return await super().set(key, value)
+
+
 def _filesystem(store: FsspecStore) -> Any:
     """Return a store's filesystem without the async wrapper that zarr adds to synchronous ones."""
     return getattr(store.fs, "sync_fs", store.fs)
@@ -347,7 +361,7 @@ class StoreLocation:
     def at(self, name: str) -> StoreLocation:
         """Return the location of the child ``name``."""
         if self.folder is not None:
-            return StoreLocation(LocalStore(self.folder / name))
+            return StoreLocation(FolderStore(self.folder / name))
         assert isinstance(self.store, RemoteStore)
         return StoreLocation(self.store.at(name))
 
@@ -383,17 +397,17 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
 
         return StoreLocation(RemoteStore(sync(access.request(connect)), access))
     if isinstance(store, str | Path):
-        folder = Path(re.sub(r"^(file|local)://", "", str(store))).expanduser()
-        return StoreLocation(LocalStore(folder.absolute()))
+        folder = as_local_path(store) or Path(store)
+        return StoreLocation(FolderStore(folder.absolute()))
     if isinstance(store, LocalStore):
-        return StoreLocation(LocalStore((store.root / path).absolute()))
+        return StoreLocation(FolderStore((store.root / path).absolute()))
     if not isinstance(store, Store):
         raise StoreError(f"a store is a path, a URL or a zarr store, found {type(store).__name__}")
     url = str(store)
     if isinstance(store, FsspecStore):
         filesystem = _filesystem(store)
         if isinstance(filesystem, LocalFileSystem):
-            return StoreLocation(LocalStore(Path(store.path, path)))
+            return StoreLocation(FolderStore(Path(store.path, path)))
         url = _normalise(str(filesystem.unstrip_protocol(store.path)))
     return StoreLocation(RemoteStore(store, RetryingAccess(url), path))
 

@@ -19,6 +19,7 @@ import math
 import mmap
 import os
 import re
+import sys
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from shutil import rmtree
@@ -350,7 +351,7 @@ def _read_local(path: Path) -> memoryview:
     filesystem is unsafe: if the server fails, the process is killed instead of getting an error.
     """
     stat = path.stat()
-    is_on_disk = os.name == "posix" and os.major(stat.st_dev) > 0
+    is_on_disk = sys.platform == "linux" and os.major(stat.st_dev) > 0
     if stat.st_size < _MAPPED_BYTES or not is_on_disk:
         return np.fromfile(path, np.uint8).data
     # We let garbage collection close the map. An explicit close can fail, because a Dask worker's

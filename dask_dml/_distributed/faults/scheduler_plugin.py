@@ -50,7 +50,6 @@ from dask_dml._distributed.faults.detector import (
 )
 from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
-from dask_dml._distributed.rpc import RoundRequest, RPCResult, forward_rpc
 from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
 from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC, WARNING_KINDS, FaultEvent
 from dask_dml._utils.version import __version__
@@ -224,17 +223,6 @@ class FaultMonitor(SchedulerPlugin):
         """Maintain ``n_replicas`` copies of each key until the fit with the ID ``run`` ends."""
         self._replicas.keep(run, keys, n_replicas, self._get_run(run).restriction.allows)
         return True
-
-    async def dml_call(self, run: str, call: tuple[Any, ...]) -> list[RPCResult]:
-        """Forward a request to evaluate a query to the workers, and return their results.
-
-        ``call`` holds the fields of a `RoundRequest`; see `rpc`.
-        """
-        request = RoundRequest(*call)
-        subtree = {
-            w: shards for w, shards in request.subtree.items() if w in self._helpers.equipped
-        }
-        return await forward_rpc(self._scheduler.rpc, request._replace(subtree=subtree))
 
     def dml_directory(self, run: str, phase: int, message: bytes) -> bytes | None:
         """Pass a peer's message to the `Rendezvous` that tracks the peers, and return the reply.

@@ -15,21 +15,11 @@ import dask
 import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 
-from dask_dml._asynchronous.transport.message import Message
-from dask_dml._asynchronous.transport.sockets import TCPTransport
 from dask_dml._compat.distributed import call_handler, dumps
 from dask_dml._data.compute import make_interrupt_guard
 from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._distributed.faults.preemption import PreemptionWatch
-from dask_dml._distributed.rpc import (
-    ResidentShards,
-    RoundRequest,
-    RPCResult,
-    forward_rpc,
-    merge_rpc_results,
-)
-from dask_dml._distributed.shared_memory import MailboxWriter
-from dask_dml._utils.threads import pin_to_cores, spin_wait
+from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -269,7 +259,7 @@ def inspect_process(pid: int | None) -> tuple[str, float]:
 
 
 class WorkerHelper(WorkerPlugin):
-    """A worker plugin that pings other workers, answers RPCs and reports cloud preemption notices.
+    """A worker plugin that pings other workers and reports cloud preemption notices.
 
     The worker's Dask configuration may set ``dml.preemption.provider``, ``dml.preemption.url`` and
     ``dml.preemption.heed-rebalance``; see `PreemptionWatch`.
@@ -281,20 +271,13 @@ class WorkerHelper(WorkerPlugin):
     def setup(self, worker: Worker) -> None:
         """Register the handlers and start polling for preemption notices."""
         self._worker = worker
-        self._resident = ResidentShards(worker)
-        self._key = secrets.token_bytes(32)
-        self._transport: TCPTransport | None = None
-        self._mailbox_writer = MailboxWriter()
         self._handlers: dict[str, Callable[..., Any]] = {
             "dml_probe": self.probe,
             "dml_state": self.read_status,
-            "dml_call": self.handle_rpc,
-            "dml_open_transport": self.open_transport,
         }
         worker.handlers.update(self._handlers)
         # A worker without a nanny may be running inside the client's process.
-        self._has_own_process = getattr(worker, "nanny", None) is not None
-        if self._has_own_process:
+        if getattr(worker, "nanny", None) is not None:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
         watch = PreemptionWatch(
             # Dask parses the value "none" of an environment variable as None.
@@ -305,12 +288,10 @@ class WorkerHelper(WorkerPlugin):
         self._reporting = run_in_background(self._report_notices(watch), self._report_failure)
 
     def teardown(self, worker: Worker) -> None:
-        """Stop polling, remove the handlers and close the direct RPC port."""
+        """Stop polling and remove the handlers."""
         self._reporting.cancel()
         logging.getLogger(COMPILING_LOGGER).removeFilter(self._forward_to_client)
         _remove_handlers(worker, self._handlers)
-        if self._transport is not None:
-            self._transport.close()
 
     def _forward_to_client(self, record: logging.LogRecord) -> bool:
         """Redirect a log record to the client, since every worker would log the same message."""
@@ -324,40 +305,6 @@ class WorkerHelper(WorkerPlugin):
     def read_status(self) -> str:
         """Return the worker's own status, which may differ from the scheduler's record."""
         return str(self._worker.status.name)
-
-    async def handle_rpc(self, call: tuple[Any, ...]) -> RPCResult:
-        """Evaluate a query on this worker's blocks, and forward the request to further workers.
-
-        Requests fan out along a tree of workers. The result combines this worker's result with
-        those of the workers below it. ``call`` holds the fields of a `RoundRequest`.
-        """
-        request = RoundRequest(*call)
-        own_result, subtree_results = await asyncio.gather(
-            asyncio.to_thread(self._resident.evaluate, request),
-            forward_rpc(self._worker.rpc, request),
-        )
-        return (
-            merge_rpc_results([own_result, *subtree_results], request.n_blocks)
-            if subtree_results
-            else own_result
-        ).packed
-
-    def open_transport(self) -> tuple[str, bytes]:
-        """Open a loopback port for direct RPCs, and return its address and secret key."""
-        if self._transport is None:
-            self._transport = TCPTransport(
-                "127.0.0.1", self._handle_direct_rpc, self._key, after_reply=spin_wait
-            )
-        return self._transport.address, self._key
-
-    def _handle_direct_rpc(self, message: Message) -> Message:
-        # Pin this thread to the worker's share of the CPU cores. We skip this if the worker has
-        # several threads, because any threads started from here would inherit the pinning. We also
-        # skip it if the worker runs inside the client's process, where both compete for the GIL.
-        if self._worker.state.nthreads == 1 and self._has_own_process:
-            pin_to_cores(*message.values["share"])
-        result = self._resident.evaluate(RoundRequest(*message.values["call"]), n_inline=1)
-        return self._mailbox_writer.deliver(message.values["mailbox"], result.to_message())
 
     def _report_failure(self, evidence: str) -> None:
         effect = "the worker will not be drained before its machine is preempted"
@@ -388,8 +335,10 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
             del server.handlers[name]
 
 
-def importer() -> Callable[..., Coroutine[Any, Any, str]]:
-    """Create a function that imports this package on a worker and makes the worker ignore Ctrl-C.
+def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
+    """Create a function that imports this package on a worker and prepares the worker for fits.
+
+    The worker then ignores Ctrl-C and, if a ``run_id`` is given, answers that run's RPCs.
 
     The function is defined locally so that it is pickled by value, and can therefore be sent to
     workers that lack the package. The import runs in a dedicated thread rather than in asyncio's
@@ -398,7 +347,7 @@ def importer() -> Callable[..., Coroutine[Any, Any, str]]:
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """
-    ignore_interrupts, names = make_interrupt_guard(), FIRST_IMPORTED
+    ignore_interrupts, names, version = make_interrupt_guard(), FIRST_IMPORTED, __version__
 
     async def import_package(dask_worker: Any = None) -> str:
         import asyncio
@@ -421,6 +370,8 @@ def importer() -> Callable[..., Coroutine[Any, Any, str]]:
             ]
         finally:
             thread.shutdown(wait=False)
+        if run_id and first.__version__ == version:
+            importlib.import_module("dask_dml._distributed.rpc").serve_rpcs(dask_worker, run_id)
         return str(first.__version__)
 
     return import_package

@@ -33,6 +33,9 @@ logger = logging.getLogger(__name__)
 
 # Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = numba.njit(error_model="numpy")
+# Use this one for such helpers if they take arrays, allocate none, and are called in an inner loop.
+# It turns off the reference counting of those arrays, which can take longer than the helper's work.
+borrowing: Any = cast(Any, numba).njit(error_model="numpy", _nrt=False, forceinline=True)
 # Use this decorator for helpers that are called from both compiled code and Python. Calls from
 # Python run the uncompiled function.
 jitable: Any = extending.register_jitable(error_model="numpy")
@@ -108,6 +111,27 @@ def lazy_jit(*arguments: Any) -> Callable[[F], F]:
         @functools.wraps(function)
         def call(*args: Any) -> None:
             compile_once()(*args)
+
+        return cast(F, call)
+
+    return decorate
+
+
+def lazy_jit_by_dtype(
+    name: str, arguments: Callable[[np.dtype[Any]], tuple[Any, ...]]
+) -> Callable[[F], F]:
+    """Like `lazy_jit`, but compile the function once for each dtype of its argument ``name``.
+
+    ``arguments`` is called with that dtype, and returns the numba types of all the arguments.
+    """
+
+    def decorate(function: F) -> F:
+        position = list(inspect.signature(function).parameters).index(name)
+        for_dtype = functools.cache(lambda dtype: lazy_jit(*arguments(dtype))(function))
+
+        @functools.wraps(function)
+        def call(*args: Any) -> None:
+            for_dtype(args[position].dtype)(*args)
 
         return cast(F, call)
 

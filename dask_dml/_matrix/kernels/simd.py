@@ -110,6 +110,16 @@ def prefetch(typing: Any, array: Any, offset: Any) -> Any:
 
 
 @extending.intrinsic
+def lowest_set_bit(typing: Any, word: Any) -> Any:
+    """Return the index of the lowest bit that is set in a nonzero 64-bit word."""
+
+    def lower(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        return builder.cttz(arguments[0], ir.Constant(ir.IntType(1), 0))
+
+    return types.int64(types.uint64), lower
+
+
+@extending.intrinsic
 def splat(typing: Any, value: Any) -> Any:
     """Broadcast a scalar to all eight lanes."""
 

@@ -8,7 +8,7 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.jit import borrowing, inlined, lazy_jit, read_only, writable
 from dask_dml._utils.typing import Array
 
 
@@ -22,6 +22,13 @@ def get_bin(bins: Any, row: int, column: int, n_narrow: int) -> Any:
         return np.int64(bins[row, column])
     low = 2 * column - n_narrow
     return np.int64(bins[row, low]) + 256 * np.int64(bins[row, low + 1])
+
+
+@borrowing
+def _descend(thresholds: Array, bits: np.uint64, step: np.uint64, value: float) -> Any:
+    """Append the next bit of a binary search. A conditional addition would cause a branch."""
+    one = np.uint64(1)
+    return (bits << one) + np.uint64(thresholds[((bits << one) + one) * step - one] < value)
 
 
 @lazy_jit(
@@ -50,17 +57,22 @@ def map_to_bins(
     the known categories, and any other value is treated as missing.
     """
     n_rows = len(values)
-    column, below = np.empty(n_rows), np.empty(n_rows, np.uint64)
+    column, below = np.zeros(n_rows + 3), np.empty(n_rows + 3, np.uint64)
     for c in range(len(columns)):
         thresholds = bin_thresholds[starts[c] : starts[c + 1]]
         for i in range(n_rows):
-            column[i], below[i] = values[i, columns[c]], 0
-        # This binary search advances all samples together and has no branches, so it vectorises.
-        step = np.uint64((len(thresholds) + 1) // 2)
-        while step > 0:
-            for i in range(n_rows):
-                below[i] += step * np.uint64(thresholds[below[i] + step - np.uint64(1)] < column[i])
-            step >>= np.uint64(1)
+            column[i] = values[i, columns[c]]
+        # This binary search has no branches, and advances four samples together to hide the latency
+        # of its loads. Vectorising it would need gather instructions, which are slow on many CPUs.
+        for i in range(0, n_rows, 4):
+            x0, x1, x2, x3 = column[i], column[i + 1], column[i + 2], column[i + 3]
+            b0 = b1 = b2 = b3 = np.uint64(0)  # the leading bits of the number of thresholds below
+            step = np.uint64((len(thresholds) + 1) // 2)
+            while step > 0:
+                b0, b1 = _descend(thresholds, b0, step, x0), _descend(thresholds, b1, step, x1)
+                b2, b3 = _descend(thresholds, b2, step, x2), _descend(thresholds, b3, step, x3)
+                step >>= np.uint64(1)
+            below[i], below[i + 1], below[i + 2], below[i + 3] = b0, b1, b2, b3
         for i in range(n_rows):
             is_known = column[i] == column[i]
             if is_category[c]:
@@ -71,3 +83,32 @@ def map_to_bins(
             else:
                 bins[i, 2 * c - n_narrow] = bin_index & 255
                 bins[i, 2 * c - n_narrow + 1] = bin_index >> 8
+
+
+@lazy_jit(
+    read_only(1),
+    read_only(1, np.int64),
+    read_only(1),
+    read_only(1, np.int64),
+    read_only(1, np.uint8),
+    writable(1, types.uint8),
+)
+def map_stored_values_to_bins(
+    values: Array,
+    features: NDArray[np.int64],
+    bin_thresholds: Array,
+    starts: NDArray[np.int64],
+    is_category: NDArray[np.uint8],
+    bins: NDArray[np.uint8],
+) -> None:
+    """Like `map_to_bins`, for a list of values, each with the index of its narrow feature."""
+    for i in range(len(values)):
+        value, c = values[i], features[i]
+        thresholds, below = bin_thresholds[starts[c] : starts[c + 1]], np.uint64(0)
+        step = np.uint64((len(thresholds) + 1) // 2)
+        while step > 0:
+            below, step = _descend(thresholds, below, step, value), step >> np.uint64(1)
+        is_known = value == value
+        if is_category[c]:
+            is_known = below < len(thresholds) and thresholds[below] == value
+        bins[i] = np.int64(below) + 1 if is_known else 0

@@ -1,9 +1,13 @@
-"""Kernels that quantise gradients, partition samples and build histograms.
+"""Kernels that quantise the gradients of boosting, and build their histograms.
 
 Histograms are built from integers, whose sum does not depend on the order of addition. A sample's
 gradient, hessian and count are packed into one 64-bit integer, so a single addition updates all
-three. After at most 8,191 samples, the packed sums are flushed to 32-bit histograms.
-`GradientScale` chooses the quantisation so that neither packed sums nor histograms can overflow.
+three. After at most 8,191 samples, the packed sums are flushed to the histograms, which hold
+32-bit integers, or 64-bit integers for very large datasets. `GradientScale` chooses the
+quantisation so that neither packed sums nor histograms can overflow.
+
+If a few samples are so much larger than the others that packing would round those to zero, the
+gradients and hessians are instead converted to 64-bit integers and added separately.
 """
 
 from __future__ import annotations
@@ -19,52 +23,42 @@ from dask_dml._matrix.kernels.jit import (
     as_pointer,
     inlined,
     lazy_jit,
+    lazy_jit_by_dtype,
     read_only,
-    record,
     record_dtype,
     writable,
 )
 from dask_dml._matrix.kernels.simd import prefetch
+from dask_dml.ensemble._kernels.nodes import mix_bits
+from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED
 
 _FLUSH_SAMPLES, _COUNT_BITS = 8191, 13
 # A sample's hessian is quantised to between `_HESSIAN_BITS` and `_MAX_HESSIAN_BITS` bits. Fewer may
 # be used if all hessians are integers. One extra bit is reserved, because stochastic rounding may
 # round up.
 _HESSIAN_BITS, _MAX_HESSIAN_BITS = 11, 15
-_SUM_BITS = 31
+# Above this many samples, 32-bit sums would leave less than 8 quantisation steps per sample, and
+# from 2**31 samples on, the counts would overflow.
+_MAX_SAMPLES_FOR_INT32 = 2**27
 _MIN_QUANTIZATION_STEPS = 16
+# Gradients are packed only if those of a typical sample are at least this many quantisation steps.
+_MIN_TYPICAL_STEPS = 8
 _DRAW = 2.0**-32  # converts 32 random bits to a uniform number in [0, 1)
 # The histogram loop prefetches the data of the sample that it will reach this many steps later.
 _PREFETCH_DISTANCE = 48
 # Unsigned indices avoid numba's wraparound check for negative indices.
-_ZERO, _ONE, _TWO, _THREE, _BINS = map(np.uint64, (0, 1, 2, 3, 256))
+_ONE, _TWO, _THREE, _BINS = map(np.uint64, (1, 2, 3, 256))
 # The loop over features is unrolled for up to this many features, which makes it faster.
 _UNROLLED = 32
 
+Integers = NDArray[np.signedinteger[Any]]  # see `choose_histogram_dtype`
 # A histogram has shape (3, bins), so that each kind of sum is contiguous. These are its rows.
 GRADIENTS, HESSIANS, COUNTS = range(3)
-# A node's samples form two groups: in-bag (drawn to train this tree) and out-of-bag (not drawn).
-IN_BAG, OUT_OF_BAG = range(2)
 
 
-class BlockAddresses(NamedTuple):
-    """The memory addresses of the arrays that the kernels use to grow one tree on one block."""
-
-    n_samples: int
-    bins: int  # address of the row-major binned data, shape (n, bytes per sample)
-    gradients: int  # address of the quantised gradients and hessians; see `quantize_gradients`
-    sample_indices: int  # address of the sample indices, grouped by node, shape (n,)
-    # Address of an array of shape (nodes, 2, 2). Its entry `[node, group]` is the (start, stop) of
-    # a node's samples in `sample_indices`, where `group` is IN_BAG or OUT_OF_BAG.
-    spans: int
-    # Address and byte strides of the binned data that `partition_samples` reads. That data may be
-    # either row-major or column-major.
-    partition_bins: int
-    row_stride: int
-    column_stride: int
-
-
-BLOCK_ADDRESSES = record_dtype(BlockAddresses)
+def choose_histogram_dtype(n_samples: int) -> np.dtype[Any]:
+    """Return int32, which halves the network traffic, unless the dataset is too large for it."""
+    return np.dtype(np.int32 if n_samples <= _MAX_SAMPLES_FOR_INT32 else np.int64)
 
 
 class GradientStats(NamedTuple):
@@ -78,6 +72,7 @@ class GradientStats(NamedTuple):
     total_gradient: Any  # sum of the absolute values
     total_hessian: Any
     max_hessian_fraction: Any  # largest fractional part, which is 0 if all hessians are integers
+    signed_gradient: Any  # sum of the gradients with their signs
 
     def merge(self, other: Self) -> Self:
         """Return the statistics of two sets of samples together."""
@@ -87,6 +82,7 @@ class GradientStats(NamedTuple):
             self.total_gradient + other.total_gradient,
             self.total_hessian + other.total_hessian,
             np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
+            self.signed_gradient + other.signed_gradient,
         )
 
 
@@ -98,47 +94,63 @@ class GradientScale(NamedTuple):
 
     gradient: float
     hessian: float
-    hessian_bits: int
-
-    @property
-    def min_hessian(self) -> float:
-        """Smallest sum of hessians that can be distinguished from quantisation noise.
-
-        Integer hessians are represented exactly, so in that case any positive sum is meaningful.
-        """
-        is_exact = self.hessian_bits < _HESSIAN_BITS
-        return np.finfo(np.float64).tiny if is_exact else _MIN_QUANTIZATION_STEPS / self.hessian
+    hessian_bits: int  # 0 if gradients and hessians are not packed
+    # The smallest sum of hessians that can be distinguished from quantisation noise.
+    min_hessian: float
 
     @classmethod
-    def choose(cls, stats: GradientStats) -> Self:
-        """Choose the scale for one tree from the statistics that `store_gradients` collects."""
+    def unpacked(cls, stats: GradientStats) -> Self:
+        """Return the finest scale at which the sums over all samples fit in 64 bits."""
+        gradient = _compute_power_of_two(stats.total_gradient / 2.0**61)
+        hessian = _compute_power_of_two(stats.total_hessian / 2.0**61)
+        return cls(gradient, hessian, 0, _MIN_QUANTIZATION_STEPS / hessian)
+
+    def resolves(self, gradient: float, hessian: float) -> bool:
+        """Whether this gradient and hessian keep enough precision. Zeros always do."""
+        is_exact = self.hessian_bits < _HESSIAN_BITS
+        steps = gradient * self.gradient, 0.0 if is_exact else hessian * self.hessian
+        return not any(0.0 < each < _MIN_TYPICAL_STEPS for each in steps)
+
+    @classmethod
+    def choose(cls, stats: GradientStats, dtype: np.dtype[Any]) -> Self:
+        """Choose the scale for one tree from the statistics that `store_gradients` collects.
+
+        ``dtype`` is the integer type of the histograms.
+        """
         largest, total = stats.max_hessian, stats.total_hessian
+        sum_bits = np.iinfo(dtype).bits - 1
         is_whole = stats.max_hessian_fraction == 0.0
-        is_exact = is_whole and largest < 2**_HESSIAN_BITS and total < 2**_SUM_BITS
+        is_exact = is_whole and largest < 2**_HESSIAN_BITS and total < 2**sum_bits
         choices, bits = list[Self](), range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1)
         for n_bits in [max(int(largest).bit_length(), 1)] if is_exact else bits:
-            units = largest / (2.0**n_bits - 1.0), total / 2.0 ** (_SUM_BITS - 1)
+            units = largest / (2.0**n_bits - 1.0), total / 2.0 ** (sum_bits - 1)
             hessian = 1.0 if is_exact else _compute_power_of_two(*units)
-            gradient = _scale_gradients(n_bits, stats.max_gradient, stats.total_gradient)
-            choices.append(cls(gradient, hessian, n_bits))
+            gradient = _scale_gradients(n_bits, sum_bits, stats.max_gradient, stats.total_gradient)
+            # Integer hessians are represented exactly, so any positive sum of them is meaningful.
+            min_hessian = (0.5 if is_exact else _MIN_QUANTIZATION_STEPS) / hessian
+            choices.append(cls(gradient, hessian, n_bits, min_hessian))
         return max(
             choices,
             key=lambda scale: min(scale.gradient * stats.total_gradient, scale.hessian * total),
         )
 
 
-def _scale_gradients(hessian_bits: int, largest: float, total: float) -> float:
+GRADIENT_SCALE = record_dtype(GradientScale)
+
+
+def _scale_gradients(hessian_bits: int, sum_bits: int, largest: float, total: float) -> float:
     """Return the scale factor for gradients, given their largest and their total absolute value.
 
     A packed integer holds a gradient, a hessian and a count, and the gradient gets the bits that
     the other two leave free. One packed sample must fit in 32 bits, and the packed sum of
     `_FLUSH_SAMPLES` samples in 64 bits. That sum fits if either ``largest`` or ``total`` is small
     enough after scaling. The bound based on ``total`` lets a few samples have very large gradients.
+    Finally, the sum over all samples must fit in the ``sum_bits`` bits of a histogram.
     """
-    row_bits, sum_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
-    small_rows = largest / (2.0 ** (sum_bits - _COUNT_BITS) - 1.0)
-    small_sum = total / (2.0**sum_bits - 2.0**_COUNT_BITS)
-    units = largest / (2.0**row_bits - 1.0), total / 2.0 ** (_SUM_BITS - 1)
+    row_bits, packed_bits = 30 - hessian_bits, 62 - 2 * _COUNT_BITS - hessian_bits
+    small_rows = largest / (2.0 ** (packed_bits - _COUNT_BITS) - 1.0)
+    small_sum = total / (2.0**packed_bits - 2.0**_COUNT_BITS)
+    units = largest / (2.0**row_bits - 1.0), total / 2.0 ** (sum_bits - 1)
     return _compute_power_of_two(*units, min(small_rows, small_sum))
 
 
@@ -147,56 +159,54 @@ def _compute_power_of_two(*units: float) -> float:
     return 2.0 ** -math.frexp(max(units))[1]
 
 
-@lazy_jit(writable(1, types.int32), types.int64, types.uint64, record(GradientScale))
+@lazy_jit(writable(2, types.int32), types.int64, types.uint64, read_only(1, GRADIENT_SCALE))
 def quantize_gradients(
-    memory: NDArray[np.int32], first: int, seed: int, scale: GradientScale
+    memory: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
 ) -> None:
     """Quantise each sample's gradient and hessian, and pack both into one int32.
 
-    On entry, ``memory`` (2 n,) holds interleaved float32 gradients and hessians. The packed
-    integers overwrite its first half. Rounding is stochastic, which keeps the sums unbiased. The
-    random numbers depend only on ``seed`` and on each sample's index in the whole dataset.
-    ``first`` is that index for the first sample.
+    On entry, each row of ``memory`` (trees, 2 n) holds interleaved float32 gradients and hessians.
+    The packed integers overwrite its first half. Rounding is stochastic, which keeps the sums
+    unbiased. The random numbers depend only on ``seed``, on the tree, and on each sample's index in
+    the whole dataset. ``first`` is that index for the first sample.
     """
-    derivatives = memory.view(np.float32)
-    for i in range(len(memory) // 2):
-        # This is splitmix64. The two halves of its output serve as independent random numbers.
-        draw = (np.uint64(first + i) + seed) * np.uint64(0x9E3779B97F4A7C15)
-        draw = (draw ^ (draw >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-        draw = (draw ^ (draw >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-        draw ^= draw >> np.uint64(31)
-        up, down = np.int64(draw >> np.uint64(32)), np.int64(draw & np.uint64(0xFFFFFFFF))
-        high = np.floor(np.float64(derivatives[2 * i]) * scale.gradient + up * _DRAW)
-        low = np.floor(np.float64(derivatives[2 * i + 1]) * scale.hessian + down * _DRAW)
-        memory[i] = (np.int64(high) << (scale.hessian_bits + 1)) + np.int64(low)
+    for t in range(len(memory)):
+        packed, derivatives = memory[t], memory[t].view(np.float32)
+        to_gradient, to_hessian = scales[t].gradient, scales[t].hessian
+        shift, start = scales[t].hessian_bits + 1, mix_bits(seed + np.uint64(t)) + np.uint64(first)
+        for i in range(len(packed) // 2):
+            draw = mix_bits(start + np.uint64(i))  # Its halves serve as independent random numbers.
+            up, down = np.int64(draw >> np.uint64(32)), np.int64(draw & np.uint64(0xFFFFFFFF))
+            high = np.floor(np.float64(derivatives[2 * i]) * to_gradient + up * _DRAW)
+            low = np.floor(np.float64(derivatives[2 * i + 1]) * to_hessian + down * _DRAW)
+            packed[i] = (np.int64(high) << shift) + np.int64(low)
 
 
-@lazy_jit(
-    read_only(1, BLOCK_ADDRESSES),
-    types.int64,
-    types.int64,
-    types.int64,
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    writable(3, types.int32),
-)
-def build_histograms(
+def _histogram_arguments(dtype: np.dtype[Any]) -> tuple[Any, ...]:
+    blocks, scales = read_only(1, BLOCK_ADDRESSES), read_only(1, GRADIENT_SCALE)
+    indices = read_only(1, np.int64)
+    return blocks, types.int64, indices, scales, read_only(2, np.int64), writable(3, dtype)
+
+
+@lazy_jit_by_dtype("histograms", _histogram_arguments)
+def build_packed_histograms(
     blocks: NDArray[Any],
-    width: int,
     n_narrow: int,
-    hessian_bits: int,
-    nodes: NDArray[np.int64],
     offsets: NDArray[np.int64],
-    histograms: NDArray[np.int32],
+    scales: NDArray[Any],
+    nodes: NDArray[np.int64],
+    histograms: Integers,
 ) -> None:
-    """Build the histograms of gradients, hessians and sample counts for the ``nodes`` of one tree.
+    """Build the histograms of gradients, hessians and sample counts for dense, packed blocks.
 
-    ``blocks`` holds the `BlockAddresses` of each block. Only in-bag samples are counted.
-
-    ``offsets`` holds the index of each feature's first bin in a histogram, followed by the total
-    number of bins. The output ``histograms`` has shape (nodes, 3, bins) and is overwritten.
+    - ``blocks``: the `BlockAddresses` of each block. Only in-bag samples are counted.
+    - ``offsets``: the index of each feature's first bin, followed by the total number of bins.
+    - ``scales``: the `GradientScale` of each tree.
+    - ``nodes``: the index of each node and the number of its tree, shape (m, 2).
+    - ``histograms``: the output, shape (m, 3, bins), which is overwritten.
     """
     n_columns = len(offsets) - 1
+    width = 2 * n_columns - n_narrow
     # `scratch` accumulates the packed sums, with one entry per bin. Every one-byte feature gets 256
     # entries, so that its offset is a compile-time constant. The unrolled loop reads a sample four
     # bytes at a time, so it may also read bytes that belong to the two-byte features. It adds those
@@ -208,14 +218,15 @@ def build_histograms(
         starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
     scratch = np.zeros(starts[n_columns], np.int64)
     for s in range(len(nodes)):
-        histograms[s], n_added = 0, 0
+        node, tree = nodes[s, 0], nodes[s, 1]
+        histograms[s], n_added, hessian_bits = 0, 0, scales[tree].hessian_bits
         for block in blocks:
-            n_rows = block.n_samples
-            flat = carray(as_pointer(block.bins), (n_rows * width,), np.uint8)
-            packed = carray(as_pointer(block.gradients), (n_rows,), np.int32)
-            sample_indices = carray(as_pointer(block.sample_indices), (n_rows,), np.int32)
-            spans = carray(as_pointer(block.spans), (nodes[s] + 1, 2, 2), np.int64)
-            first, stop = spans[nodes[s], IN_BAG]
+            flat = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
+            packed = carray(as_pointer(block.contributions), UNBOUNDED, np.int32)
+            packed = packed[2 * tree * block.n_samples :]
+            sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
+            spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
+            first, stop = spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]
             while first < stop:
                 if n_added == _FLUSH_SAMPLES:
                     _unpack(scratch, starts, offsets, hessian_bits, histograms[s])
@@ -293,7 +304,7 @@ def _unpack(
     starts: NDArray[np.int64],
     offsets: NDArray[np.int64],
     hessian_bits: int,
-    histogram: NDArray[np.int32],
+    histogram: Integers,
 ) -> None:
     """Flush the packed sums in ``scratch`` to a node's histogram (3, bins), and zero them."""
     shift = hessian_bits + 1 + 2 * _COUNT_BITS
@@ -307,96 +318,72 @@ def _unpack(
         start, offset = np.uint64(starts[c]), np.uint64(offsets[c])
         for b in range(np.uint64(offsets[c + 1]) - offset):
             value, scratch[start + b] = scratch[start + b], 0
-            sum_gradients[offset + b] += np.int32(value >> shift)
-            sum_hessians[offset + b] += np.int32((value >> _COUNT_BITS) & mask)
-            counts[offset + b] += np.int32(value & _FLUSH_SAMPLES)
+            sum_gradients[offset + b] += value >> shift
+            sum_hessians[offset + b] += (value >> _COUNT_BITS) & mask
+            counts[offset + b] += value & _FLUSH_SAMPLES
 
 
-@lazy_jit(
-    read_only(1, BLOCK_ADDRESSES),
-    types.int64,
-    read_only(1, np.int64),
-    types.int64,
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    read_only(2, np.uint8),
+@lazy_jit_by_dtype(
+    "histograms", lambda dtype: (read_only(1, np.int64), *_histogram_arguments(dtype))
 )
-def partition_samples(
+def build_histograms(
+    zero_bins: NDArray[np.int64],
     blocks: NDArray[Any],
     n_narrow: int,
-    n_done: NDArray[np.int64],
-    first: int,
+    offsets: NDArray[np.int64],
+    scales: NDArray[Any],
     nodes: NDArray[np.int64],
-    columns: NDArray[np.int64],
-    left_masks: NDArray[np.uint8],
+    histograms: Integers,
 ) -> None:
-    """Partition the samples of each block according to a sequence of splits.
+    """Like `build_packed_histograms`, but slower, and also for sparse or unpacked blocks.
 
-    Within a node, the samples that go left are moved in front of those that go right, separately
-    for the in-bag and the out-of-bag samples.
-
-    - ``blocks``: the `BlockAddresses` of each block.
-    - ``n_done``: for each block, how many of these splits it has already applied and will skip.
-    - ``first``: the number of splits in the tree that precede this sequence.
-    - ``nodes``, ``columns``: the node and the feature of each split.
-    - ``left_masks``: entry ``[i, b]`` is 1 if split i sends bin b of its feature to the left.
+    A sparse block adds only its stored values. What is then missing from a feature's bins belongs
+    to its entry in ``zero_bins``.
     """
-    for number, block in enumerate(blocks):
-        n_rows, last_node = block.n_samples, 2 * (first + len(nodes)) + 1
-        # `quantize_gradients` leaves the second half of the gradient buffer free for scratch use.
-        scratch = carray(as_pointer(block.gradients), (2 * n_rows,), np.int32)[n_rows:]
-        sample_indices = carray(as_pointer(block.sample_indices), (n_rows,), np.int32)
-        spans = carray(as_pointer(block.spans), (last_node, 2, 2), np.int64)
-        row_bytes, column_bytes = np.uint64(block.row_stride), np.uint64(block.column_stride)
-        for i in range(n_done[number], len(nodes)):
-            column, left_mask, child = columns[i], left_masks[i], 2 * (first + i) + 1
-            is_wide = column >= n_narrow
-            byte_index = 2 * column - n_narrow if is_wide else column
-            start_of_column = block.partition_bins + byte_index * block.column_stride
-            bins = carray(as_pointer(start_of_column), (n_rows * block.row_stride,), np.uint8)
-            for group in (IN_BAG, OUT_OF_BAG):
-                start, stop = spans[nodes[i], group]
-                rows = sample_indices[start:stop]
-                # Passing the constant `_ZERO` for one-byte features lets the compiler remove the
-                # check for a high byte from the inner loop of `_partition`.
-                if is_wide:
-                    middle = start + _partition(
-                        rows, bins, row_bytes, column_bytes, left_mask, scratch
-                    )
+    n_columns = len(offsets) - 1
+    width = 2 * n_columns - n_narrow
+    for s in range(len(nodes)):
+        node, tree = nodes[s, 0], nodes[s, 1]
+        histograms[s], scale, total_g, total_h, total_n = 0, scales[tree], 0, 0, 0
+        gradients, hessians = histograms[s, GRADIENTS], histograms[s, HESSIANS]
+        counts, shift = histograms[s, COUNTS], scale.hessian_bits + 1
+        for block in blocks:
+            address = block.contributions + 8 * tree * block.n_samples
+            packed = carray(as_pointer(address), UNBOUNDED, np.int32)
+            floats = carray(as_pointer(address), UNBOUNDED, np.float32)
+            dense = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
+            stored = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint32)
+            row_starts = carray(as_pointer(block.row_starts), UNBOUNDED, np.uint64)
+            sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
+            spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
+            for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
+                i = np.int64(sample_indices[k])
+                if scale.hessian_bits:
+                    g, h = np.int64(packed[i]) >> shift, np.int64(packed[i]) & ((1 << shift) - 1)
                 else:
-                    middle = start + _partition(rows, bins, row_bytes, _ZERO, left_mask, scratch)
-                spans[child, group] = start, middle
-                spans[child + 1, group] = middle, stop
-
-
-@inlined
-def _partition(
-    rows: NDArray[np.int32],
-    bins: NDArray[np.uint8],
-    row_bytes: np.uint64,
-    high_offset: np.uint64,
-    left_mask: NDArray[np.uint8],
-    scratch: NDArray[np.int32],
-) -> Any:
-    """Move the samples that go left in front of the others, and return how many go left.
-
-    For a feature with two-byte bins, ``high_offset`` is the distance in bytes from the low byte of
-    a bin to its high byte. For a feature with one-byte bins, it is 0.
-    """
-    left, right = _ZERO, _ZERO
-    for k in range(len(rows)):
-        row = rows[k]
-        at = np.uint64(row) * row_bytes
-        b = np.uint64(bins[at])
-        if high_offset:
-            b += _BINS * np.uint64(bins[at + high_offset])
-        goes_left = np.uint64(left_mask[b])
-        # We write the sample to both the left and the right list, and advance only the correct one.
-        # This avoids a branch that the CPU would often mispredict.
-        rows[left] = row
-        scratch[right] = row
-        left += goes_left
-        right += _ONE - goes_left
-    for k in range(right):  # In numba, this loop is several times faster than a slice assignment.
-        rows[left + np.uint64(k)] = scratch[k]
-    return np.int64(left)
+                    g = np.int64(np.float64(floats[2 * i]) * scale.gradient)
+                    h = np.int64(np.float64(floats[2 * i + 1]) * scale.hessian)
+                total_g, total_h, total_n = total_g + g, total_h + h, total_n + 1
+                if block.row_starts:
+                    for j in range(row_starts[i], row_starts[i + 1]):
+                        gradients[stored[j]] += g
+                        hessians[stored[j]] += h
+                        counts[stored[j]] += 1
+                    continue
+                at = np.uint64(i * width)
+                for c in range(n_columns):
+                    b = np.uint64(offsets[c]) + np.uint64(dense[at])
+                    if c >= n_narrow:
+                        at += _ONE
+                        b += _BINS * np.uint64(dense[at])
+                    gradients[b] += g
+                    hessians[b] += h
+                    counts[b] += 1
+                    at += _ONE
+        for c in range(n_columns):
+            g, h, n = total_g, total_h, total_n
+            for j in range(np.uint64(offsets[c]), np.uint64(offsets[c + 1])):
+                g, h, n = g - gradients[j], h - hessians[j], n - counts[j]
+            gradients[offsets[c] + zero_bins[c]] += g
+            hessians[offsets[c] + zero_bins[c]] += h
+            counts[offsets[c] + zero_bins[c]] += n

@@ -42,7 +42,7 @@ class TreeArrays(NamedTuple):
     children: NDArray[np.int64]
     bitset_starts: NDArray[np.int64]
     bitsets: NDArray[np.uint64]
-    values: Array
+    values: Array  # shape (nodes, V); a tree adds to V consecutive outputs
 
 
 _INDICES = read_only(1, np.int64)
@@ -55,7 +55,7 @@ TREE_ARRAYS = record(
     children=_INDICES,
     bitset_starts=_INDICES,
     bitsets=read_only(1, np.uint64),
-    values=read_only(1),
+    values=read_only(2),
 )
 # A move is a rule that sends samples to a left child. It changes a sample's node label from
 # `old_slot` to `new_slot` if the low byte of its bin for the feature `column` is between `low` and
@@ -172,4 +172,5 @@ def add_predictions(
                     b = get_bin(bins, first + i, columns[node], n_narrow)
                     word = bitsets[bitset_starts[node] + (b >> 6)]
                     node = children[node] + 1 - (np.int64(word >> np.uint64(b & 63)) & 1)
-                raw_predictions[output, first + i] += values[node]
+                for v in range(values.shape[1]):
+                    raw_predictions[output + v, first + i] += values[node, v]

@@ -1,4 +1,4 @@
-"""Kernels that update the raw predictions, gradients and losses of a block during training."""
+"""Kernels that store the gradients and add up the losses of a block during boosting."""
 
 from __future__ import annotations
 
@@ -26,40 +26,10 @@ class Derivatives(NamedTuple):
     coupling: Array
 
 
-@lazy_jit(writable(1, types.int32), read_only(2, np.int64), read_only(1), writable(1))
-def add_leaf_values(
-    sample_indices: NDArray[np.int32],
-    spans: NDArray[np.int64],
-    leaf_values: Array,
-    raw_predictions: Array,
-) -> None:
-    """Add each leaf's value to the raw predictions (n,) of the samples in that leaf.
-
-    ``spans[s]`` is the start and stop of the samples of leaf s in ``sample_indices``.
-    """
-    for s in range(len(spans)):
-        start, stop = spans[s]
-        for k in range(start, stop):
-            raw_predictions[np.uint64(sample_indices[np.uint64(k)])] += leaf_values[s]
-
-
-@lazy_jit(read_only(1, np.uint8), writable(1, types.int32))
-def init_sample_indices(draws: NDArray[np.uint8], sample_indices: NDArray[np.int32]) -> None:
-    """Fill ``sample_indices`` so that the samples drawn for this tree come before the others."""
-    left, right = 0, len(sample_indices) - 1
-    for i in range(len(sample_indices)):
-        if draws[i] > 0:
-            sample_indices[left] = i
-            left += 1
-        else:
-            sample_indices[right] = i
-            right -= 1
-
-
 @lazy_jit(
     record(Derivatives, gradient=read_only(2), hessian=read_only(2), coupling=read_only(2)),
     read_only(1),
-    read_only(2, np.uint8),
+    read_only(1, np.bool_),
     types.int64,
     writable(2, types.int32),
     record(GradientStats, **dict.fromkeys(GradientStats._fields, writable(1))),
@@ -67,7 +37,7 @@ def init_sample_indices(draws: NDArray[np.uint8], sample_indices: NDArray[np.int
 def store_gradients(
     derivatives: Derivatives,
     weight: Array,
-    draws: NDArray[np.uint8],
+    is_drawn: NDArray[np.bool_],
     start: int,
     memory: NDArray[np.int32],
     stats: GradientStats,
@@ -75,26 +45,25 @@ def store_gradients(
     """Store the weighted gradients and hessians of m samples for every tree being grown.
 
     - ``weight``: the weights of the m samples, or empty if they are unweighted.
-    - ``draws`` (n_parallel_trees, n): how many times each of the block's n samples was drawn.
+    - ``is_drawn``: which of the block's n samples the trees are trained on.
     - ``start``: the position within the block where the m samples begin.
     - ``memory`` (trees, 2 n): receives the results; see `quantize_gradients` for the layout.
     - ``stats``: updated with the maxima and totals of the results.
     """
     gradient, hessian, coupling = derivatives.gradient, derivatives.hessian, derivatives.coupling
-    (n_outputs, n_samples), floats = gradient.shape, memory.view(np.float32)
+    n_samples, floats, drawn = gradient.shape[1], memory.view(np.float32), is_drawn[start:]
     for t in range(len(memory)):
-        parallel_tree, k = t // n_outputs, t % n_outputs
-        out, drawn = floats[t, 2 * start :], draws[parallel_tree, start:]
+        out = floats[t, 2 * start :]
         # The statistics are collected in a separate loop, so that this one can be vectorised.
         for i in range(n_samples):
             w = np.float64(drawn[i])
             if len(weight) > 0:
                 w *= weight[i]
-            h = hessian[k, i]
+            h = hessian[t, i]
             if len(coupling) > 0:
-                h -= coupling[k, i] * coupling[k, i]
-            out[2 * i], out[2 * i + 1] = w * gradient[k, i], w * h
-        max_g, max_h, total_g, total_h, part_h = 0.0, 0.0, 0.0, 0.0, 0.0
+                h -= coupling[t, i] * coupling[t, i]
+            out[2 * i], out[2 * i + 1] = w * gradient[t, i], w * h
+        max_g, max_h, total_g, total_h, part_h, signed_g = 0.0, 0.0, 0.0, 0.0, 0.0, 0.0
         for i in range(n_samples):
             size_g, size_h = np.float64(abs(out[2 * i])), np.float64(out[2 * i + 1])
             part = size_h - np.floor(size_h)
@@ -102,10 +71,12 @@ def store_gradients(
             max_h = size_h if size_h > max_h else max_h
             part_h = part if part > part_h else part_h
             total_g, total_h = total_g + size_g, total_h + size_h
+            signed_g += np.float64(out[2 * i])
         stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
         stats.max_hessian[t] = max(stats.max_hessian[t], max_h)
         stats.total_gradient[t] += total_g
         stats.total_hessian[t] += total_h
+        stats.signed_gradient[t] += signed_g
         stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], part_h)
 
 

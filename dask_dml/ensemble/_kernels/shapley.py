@@ -87,7 +87,7 @@ def _fill_factors(
     above, fractions, (abscissas, weights) = paths.above, paths.fractions, points
     for node in range(first, end):
         fraction, before = fractions[node], fractions[above[node]]
-        value = values[node] if children[node] == node else 1.0
+        value = values[node, 0] if children[node] == node else 1.0
         for q in range(LANES):
             at, weight, out = abscissas[q], weights[q], factors[node - first]
             stayed = before + at * (1.0 - before)

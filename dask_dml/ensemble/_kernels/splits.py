@@ -1,4 +1,4 @@
-"""Kernels that compute leaf values and find the best split of each node from its histogram."""
+"""Kernels that find the best split of a boosted tree's nodes, and the values of their children."""
 
 from __future__ import annotations
 
@@ -9,30 +9,38 @@ from numba import types
 from numpy.typing import NDArray
 
 from dask_dml._matrix.kernels.jit import (
+    borrowing,
     inlined,
-    jitable,
-    lazy_jit,
+    lazy_jit_by_dtype,
     read_only,
     record,
-    record_dtype,
     writable,
 )
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._kernels.histograms import COUNTS, GRADIENTS, HESSIANS
+from dask_dml.ensemble._kernels.histograms import (
+    COUNTS,
+    GRADIENT_SCALE,
+    GRADIENTS,
+    HESSIANS,
+    Integers,
+)
+from dask_dml.ensemble._kernels.nodes import NODE_TABLE, NodeTable, flip_bit, send_left_up_to
 
-# Limits on categorical splits:
-# - A category with fewer than `_MIN_CATEGORY_SAMPLES` samples in a node always goes right.
-# - `_SHRINKAGE` is extra L2 regularisation, used both to sort the categories and to compute gains.
-#   Without it, choosing the best of many subsets of categories tends to overfit.
+# Choosing the best of many subsets of categories tends to overfit, so there are these limits:
+# - Categories are sorted, and their gains are computed, with extra L2 regularisation. Its unit is
+#   the node's mean hessian, so that it does not depend on the unit of the weights.
 # - At most `_MAX_LEFT_CATEGORIES` categories go left.
-_MIN_CATEGORY_SAMPLES, _SHRINKAGE, _MAX_LEFT_CATEGORIES = 10, 10.0, 32
-# A categorical split is searched by moving categories to the left child one at a time. A candidate
-# is evaluated only if at least this many samples have moved since the last candidate, and at least
-# this many remain in the right child.
-_MIN_SUBSET_SAMPLES = 100
+# - Rare categories always go right, and candidate subsets must differ by a number of samples; see
+#   `_limit_categories`.
+_CATEGORY_SMOOTHING, _CATEGORY_L2, _MAX_LEFT_CATEGORIES = 15.0, 25.0, 32
 # For a categorical feature with at most this many bins, including the bin for missing values, the
-# gain is computed without `_SHRINKAGE`, and `_MIN_SUBSET_SAMPLES` does not apply.
+# gain is computed without `_CATEGORY_L2`, and every subset in the sorted order is a candidate.
 _FEW_BINS = 5
+# A split is made only if its gain is more than this many times the gain that would typically result
+# from the rounding noise of gradient quantisation alone.
+_MIN_GAIN_TO_NOISE = 16.0
+# Gains below this fraction of a node's loss are floating-point rounding errors.
+_ROUNDING = 1e-14
 
 
 class NodeSums(NamedTuple):
@@ -46,227 +54,226 @@ class NodeSums(NamedTuple):
 class SplitSettings(NamedTuple):
     """The settings that all splits of a tree share."""
 
-    # Histograms store gradients and hessians as integers. Multiplying by these two units converts
-    # them back to floats.
-    gradient_unit: float
-    hessian_unit: float
+    l1_regularization: float
     l2_regularization: float
     min_samples_leaf: float
     min_hessian_leaf: float
+    min_gain: float
 
 
 class Features(NamedTuple):
-    """Each feature's first histogram bin, whether it is categorical, and its monotonic constraint.
-
-    The fields are the same as in `TreeParameters`.
-    """
+    """What the search needs to know about each feature; see `BinLayout` and `TreeParameters`."""
 
     offsets: NDArray[np.int64]
+    zero_bins: NDArray[np.int64]
     is_category: NDArray[np.uint8]
     monotonic_cst: NDArray[np.int64]
 
 
-class SplitInfo(NamedTuple):
-    """The best split of a node. A gain of 0 means that the node cannot be split."""
-
-    gain: float
-    column: int
-    # The sums of gradients and hessians, and the number of samples, in the left child.
-    left_gradients: float
-    left_hessians: float
-    left_samples: float
+FEATURES = record(
+    Features,
+    offsets=read_only(1, np.int64),
+    zero_bins=read_only(1, np.int64),
+    is_category=read_only(1, np.uint8),
+    monotonic_cst=read_only(1, np.int64),
+)
 
 
-SPLIT_INFO = record_dtype(SplitInfo)
+class _Search(NamedTuple):
+    """The node whose split is being searched."""
+
+    sums: NodeSums
+    lower: float
+    upper: float
+    # Multiplying by these converts the integers in a histogram back to floats.
+    gradient_unit: float
+    hessian_unit: float
+    min_hessian_leaf: float
+    loss: float
 
 
-@jitable
-def compute_leaf_value(
-    sum_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
-) -> float:
-    """Return a leaf's value: a Newton step, clipped to [``lower``, ``upper``].
-
-    The learning rate is not applied yet.
-    """
+@inlined
+def _shrink(sum_gradients: float, l1: float) -> float:
+    """Apply the L1 penalty, which moves a sum of gradients towards zero."""
     # Conditional expressions instead of branches let the compiler vectorise the caller's loop.
-    value = -sum_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
+    clipped = sum_gradients if sum_gradients < l1 else l1
+    return sum_gradients - (clipped if clipped > -l1 else -l1)
+
+
+@inlined
+def _compute_leaf_value(
+    shrunk_gradients: float, sum_hessians: float, l2: float, lower: float, upper: float
+) -> float:
+    """Return a Newton step, clipped to the bounds. The learning rate is not applied yet."""
+    value = -shrunk_gradients / (sum_hessians + l2) if sum_hessians + l2 > 0.0 else 0.0
     value = value if value > lower else lower
     return value if value < upper else upper
 
 
-@lazy_jit(
-    read_only(3, np.int32),
-    read_only(2, np.int64),
-    writable(3, types.int32),
-    record(
-        Features,
-        offsets=read_only(1, np.int64),
-        is_category=read_only(1, np.uint8),
-        monotonic_cst=read_only(1, np.int64),
+@lazy_jit_by_dtype(
+    "histograms",
+    lambda dtype: (
+        read_only(3, dtype),
+        read_only(1, np.int64),
+        types.int64,
+        types.int64,
+        writable(3, dtype),
+        NODE_TABLE,
+        FEATURES,
+        record(SplitSettings),
+        read_only(1, GRADIENT_SCALE),
+        read_only(2, np.bool_),
     ),
-    record(SplitSettings),
-    read_only(2, np.uint8),
-    read_only(2),
-    writable(1, SPLIT_INFO),
-    writable(2, types.uint8),
 )
 def find_best_splits(
-    new_histograms: NDArray[np.int32],
-    slots: NDArray[np.int64],
-    histograms: NDArray[np.int32],
+    histograms: Integers,
+    built: NDArray[np.int64],
+    first_slot: int,
+    first_child: int,
+    pool: Integers,
+    table: NodeTable,
     features: Features,
     settings: SplitSettings,
-    is_allowed: NDArray[np.uint8],
-    bounds: Array,
-    splits: NDArray[Any],
-    left_masks: NDArray[np.uint8],
+    scales: NDArray[Any],
+    is_allowed: NDArray[np.bool_],
 ) -> None:
-    """Find the best split of each node in a batch. The nodes come in m pairs of siblings.
+    """Find the best splits of the m ``built`` nodes and of their siblings, and add their children.
 
-    These arguments describe the pairs:
-
-    - ``new_histograms`` (m, 3, bins): the histogram of the smaller node of each pair.
-    - ``histograms``: the array that stores all the tree's histograms. It is updated in place.
-    - ``slots`` (m, 2): two indices into ``histograms`` for each pair. The smaller node's histogram
-      is copied to the first index. The second index holds the parent's histogram; subtracting the
-      smaller node's turns it into the sibling's. The root has no sibling, so its second index is
-      -1.
-
-    These arguments have one row per node:
-
-    - ``is_allowed``: a mask of the features that the node may split on.
-    - ``bounds``: the lower and upper bound on the leaf values of the node's children.
-    - ``splits`` (output): the node's best split, as a `SplitInfo` record.
-    - ``left_masks`` (output): a mask of the bins that go left; see `partition_samples`.
+    - ``histograms`` (m, 3, bins): those of the built nodes. A sibling's histogram is computed by
+      subtraction from the parent's, which it overwrites.
+    - ``first_slot``: where in ``pool`` to store the m new histograms.
+    - ``first_child``: the first of 4 m free rows of the table.
+    - ``scales``: the `GradientScale` of each tree.
+    - ``is_allowed`` (2 m, p): the features that each node and its sibling may split on. If it has
+      no rows, all features are allowed.
     """
-    offsets, is_category = features.offsets, features.is_category
-    monotonic_cst, max_bins = features.monotonic_cst, left_masks.shape[1]
+    nodes, values, bitsets = table.nodes, table.values, table.bitsets
+    offsets, is_category, max_bins = features.offsets, features.is_category, 64 * bitsets.shape[1]
+    l1, l2 = settings.l1_regularization, settings.l2_regularization
     # These arrays hold the cumulative sums of gradients, hessians and sample counts over a
     # feature's bins. They are three separate arrays because taking row views of a single array
     # inside the loop would be slow: each view costs as much as fifty additions.
     g_below, h_below, n_below = (
-        np.empty(max_bins, np.int32),
-        np.empty(max_bins, np.int32),
-        np.empty(max_bins, np.int32),
+        np.empty(max_bins, pool.dtype),
+        np.empty(max_bins, pool.dtype),
+        np.empty(max_bins, pool.dtype),
     )
     bin_gains = np.empty(max_bins)
-    for s in range(len(splits)):
-        slot = slots[s // 2, s % 2]
-        stored, new = histograms[slot].ravel(), new_histograms[s // 2].ravel()
+    for s in range(2 * len(built)):
+        node_id, is_root = built[s // 2] ^ (s % 2), built[s // 2] < len(scales)
+        node = nodes[node_id]
+        if not node.can_split or (is_root and s % 2):
+            continue
+        slot = node.pool_slot = nodes[node.parent].pool_slot if s % 2 else first_slot + s // 2
+        stored, new = pool[slot].ravel(), histograms[s // 2].ravel()
         # In numba, this loop is several times faster than the equivalent array expression.
         for b in range(len(stored)):
             stored[b] = stored[b] - new[b] if s % 2 else new[b]
-        sum_gradients, sum_hessians, counts = (
-            histograms[slot, GRADIENTS],
-            histograms[slot, HESSIANS],
-            histograms[slot, COUNTS],
+        gradients, hessians, counts = (
+            pool[slot, GRADIENTS],
+            pool[slot, HESSIANS],
+            pool[slot, COUNTS],
         )
         # Every sample is in exactly one bin of the first feature, so those bins give the totals.
-        node = NodeSums(
-            sum_gradients[: offsets[1]].sum() * settings.gradient_unit,
-            sum_hessians[: offsets[1]].sum() * settings.hessian_unit,
-            float(counts[: offsets[1]].sum()),
+        g, h, n, scale = 0, 0, 0, scales[node.tree]
+        for b in range(offsets[1]):
+            g, h, n = g + gradients[b], h + hessians[b], n + counts[b]
+        g_unit, h_unit = 1.0 / scale.gradient, 1.0 / scale.hessian
+        G, H, N = g * g_unit, h * h_unit, float(n)
+        value = _compute_leaf_value(_shrink(G, l1), H, l2, node.lower, node.upper)
+        if is_root:
+            node.n_samples, values[node_id, 0] = N, value
+        min_hessian, loss = (
+            max(settings.min_hessian_leaf, scale.min_hessian),
+            _shrink(G, l1) * value,
         )
-        (lower, upper), split, left_mask = bounds[s], splits[s], left_masks[s]
-        limits, split.gain = (lower, upper), 0.0
-        for c in range(len(offsets) - 1):
-            if not is_allowed[s, c]:
-                continue
+        search = _Search(
+            NodeSums(G, H, N), node.lower, node.upper, g_unit, h_unit, min_hessian, loss
+        )
+        noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
+        best_gain, left, bitset = max(noise, settings.min_gain), search.sums, bitsets[node_id]
+        for c in range(len(offsets) - 1 if H > 0.0 else 0):
             start, size = offsets[c], offsets[c + 1] - offsets[c]
-            if is_category[c]:
-                feature_bins, best_gain = slice(start, start + size), split.gain
-                _split_categories(
-                    sum_gradients[feature_bins],
-                    sum_hessians[feature_bins],
-                    counts[feature_bins],
-                    node,
-                    limits,
-                    settings,
-                    split,
-                    left_mask,
-                )
-                if split.gain > best_gain:
-                    split.column = c
+            if counts[start + features.zero_bins[c]] > N - settings.min_samples_leaf:
+                continue  # In sparse data, this rules out most features.
+            if len(is_allowed) > 0 and not is_allowed[s, c]:
                 continue
-            n_missing = counts[start]
+            if is_category[c]:
+                own = slice(start, start + size)
+                gain, sums = _split_categories(
+                    gradients[own], hessians[own], counts[own], search, settings, best_gain, bitset
+                )
+                if gain > best_gain:
+                    best_gain, left, node.column = gain, sums, c
+                continue
+            n_missing, monotonic_cst = counts[start], features.monotonic_cst[c]
             # Try sending missing values to the right and, if there are any, also to the left.
             for missing_left in range(2 if n_missing > 0 else 1):
-                g, h, n = np.int32(0), np.int32(0), np.int32(0)
+                g, h, n = 0, 0, 0
                 if missing_left:
-                    g, h, n = sum_gradients[start], sum_hessians[start], n_missing
+                    g, h, n = gradients[start], hessians[start], n_missing
+                g_below[0], h_below[0], n_below[0] = 0, 0, 0
                 for b in range(1, size):
                     # Unsigned indices avoid numba's wraparound check for negative indices.
                     at, below = np.uint64(start + b), np.uint64(b)
-                    g = np.int32(g + sum_gradients[at])
-                    h = np.int32(h + sum_hessians[at])
-                    n = np.int32(n + counts[at])
+                    g, h, n = g + gradients[at], h + hessians[at], n + counts[at]
                     g_below[below], h_below[below], n_below[below] = g, h, n
                 _compute_gains(
-                    g_below,
-                    h_below,
-                    n_below,
-                    size,
-                    node,
-                    limits,
-                    settings,
-                    monotonic_cst[c],
-                    bin_gains,
+                    g_below, h_below, n_below, size, search, settings, monotonic_cst, bin_gains
                 )
-                if not _count_larger(bin_gains, size, split.gain):
+                if not _count_larger(bin_gains, size, best_gain):
                     continue
                 best = 0
                 for b in range(1, size):
-                    if bin_gains[b] > split.gain:
-                        split.gain, best = bin_gains[b], b
-                if best > 0:
-                    split.column = c
-                    split.left_gradients = g_below[best] * settings.gradient_unit
-                    split.left_hessians = h_below[best] * settings.hessian_unit
-                    split.left_samples = n_below[best]
-                    # If empty bins follow the best bin, put the threshold in the middle of them,
-                    # because new samples may fall into those bins at prediction time.
-                    last = best
-                    while last + 1 < size and n_below[last + 1] == n_below[best]:
-                        last += 1
-                    best = (best + last) // 2 if last + 1 < size else last
-                    left_mask[:] = 0
-                    left_mask[1 : best + 1] = 1
-                    # Bin 0 is for missing values. If the node has none in training, those seen at
-                    # prediction time go to the child with more samples.
-                    goes_left = (
-                        missing_left if n_missing > 0 else 2.0 * split.left_samples > node.n_samples
-                    )
-                    left_mask[0] = 1 if goes_left else 0
+                    if bin_gains[b] > best_gain:
+                        best_gain, best = bin_gains[b], b
+                node.column = c
+                left = NodeSums(g_below[best] * g_unit, h_below[best] * h_unit, n_below[best] * 1.0)
+                # If empty bins follow the best bin, put the threshold in the middle of them,
+                # because new samples may fall into those bins at prediction time.
+                last = best
+                while last + 1 < size and n_below[last + 1] == n_below[best]:
+                    last += 1
+                # Bin 0 is for missing values. If the node has none in training, those seen at
+                # prediction time go to the child with more samples.
+                goes_left = missing_left > 0 if n_missing > 0 else 2.0 * left.n_samples > N
+                send_left_up_to(bitset, (best + last) // 2 if last + 1 < size else last, goes_left)
+        if left.n_samples < N:
+            node.gain, node.children = best_gain, first_child + 2 * s
+            right = NodeSums(G - left.sum_gradients, H - left.sum_hessians, N - left.n_samples)
+            for side, (sum_gradients, sum_hessians, n_samples) in enumerate((left, right)):
+                child = node.children + side
+                nodes[child].n_samples, nodes[child].can_split = n_samples, True
+                shrunk = _shrink(sum_gradients, l1)
+                values[child, 0] = _compute_leaf_value(shrunk, sum_hessians, l2, -np.inf, np.inf)
 
 
-@inlined
+@borrowing
 def _compute_gains(
-    g_below: NDArray[np.int32],
-    h_below: NDArray[np.int32],
-    n_below: NDArray[np.int32],
+    g_below: Integers,
+    h_below: Integers,
+    n_below: Integers,
     size: int,
-    node: NodeSums,
-    limits: tuple[float, float],
+    search: _Search,
     settings: SplitSettings,
     monotonic_cst: int,
     bin_gains: Array,
 ) -> None:
     """Compute the gain of every threshold of one feature from the cumulative sums over its bins.
 
-    The gain is twice the decrease in the objective. It is set to 0 if a child would be too small,
-    or if the split would violate the monotonic constraint.
+    As in LightGBM, the gain is twice the decrease in the objective. It is set to 0 if a child would
+    be too small, or if the split would violate the monotonic constraint.
     """
-    G, H, N = node.sum_gradients, node.sum_hessians, node.n_samples
-    g_unit, h_unit, l2 = settings.gradient_unit, settings.hessian_unit, settings.l2_regularization
-    min_samples, min_hessian = settings.min_samples_leaf, settings.min_hessian_leaf
-    lower, upper = limits
-    parent_loss = G * compute_leaf_value(G, H, l2, lower, upper)
+    (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
+    l1, l2 = settings.l1_regularization, settings.l2_regularization
+    min_samples = settings.min_samples_leaf
     # Conditional expressions instead of branches let the compiler vectorise this loop.
     for b in range(size):
         g, h, n = g_below[b] * g_unit, h_below[b] * h_unit, np.float64(n_below[b])
-        left = compute_leaf_value(g, h, l2, lower, upper)
-        right = compute_leaf_value(G - g, H - h, l2, lower, upper)
-        gain = parent_loss - (g * left + (G - g) * right)
+        g_left, g_right = _shrink(g, l1), _shrink(G - g, l1)
+        left = _compute_leaf_value(g_left, h, l2, lower, upper)
+        right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
+        gain = parent_loss - (g_left * left + g_right * right)
         gain = gain if n >= min_samples else 0.0
         gain = gain if N - n >= min_samples else 0.0
         gain = gain if h >= min_hessian else 0.0
@@ -274,7 +281,7 @@ def _compute_gains(
         bin_gains[b] = gain if monotonic_cst * (right - left) >= 0.0 else 0.0
 
 
-@inlined
+@borrowing
 def _count_larger(bin_gains: Array, size: int, threshold: float) -> int:
     """Count the gains above a threshold, which is much faster than finding the maximum."""
     n_larger = 0
@@ -285,38 +292,37 @@ def _count_larger(bin_gains: Array, size: int, threshold: float) -> int:
 
 @inlined
 def _split_categories(
-    gradients: NDArray[np.int32],
-    hessians: NDArray[np.int32],
-    counts: NDArray[np.int32],
-    node: NodeSums,
-    limits: tuple[float, float],
+    gradients: Integers,
+    hessians: Integers,
+    counts: Integers,
+    search: _Search,
     settings: SplitSettings,
-    split: Any,
-    left_mask: NDArray[np.uint8],
-) -> None:
-    """Find the best subset of categories to send left.
+    best_gain: float,
+    bitset: NDArray[np.uint64],
+) -> tuple[float, NodeSums]:
+    """Find the best subset of categories to send left, and return its gain and its sums.
 
     Categories are sorted by their sum of gradients divided by their sum of hessians. Each candidate
-    subset is the first k or the last k categories in that order. ``split`` and ``left_mask`` are
-    overwritten only if a candidate has a higher gain than ``split.gain``.
+    subset is the first k or the last k categories in that order. ``bitset`` is overwritten only if
+    a candidate has a higher gain than ``best_gain``.
     """
-    G, H, n = node.sum_gradients, node.sum_hessians, node.n_samples
-    g_unit, h_unit, l2 = settings.gradient_unit, settings.hessian_unit, settings.l2_regularization
-    min_samples, min_hessian = settings.min_samples_leaf, settings.min_hessian_leaf
-    lower, upper = limits
+    (G, H, N), lower, upper, g_unit, h_unit, min_hessian, parent_loss = search
+    l1, l2 = settings.l1_regularization, settings.l2_regularization
+    min_samples, smoothing = settings.min_samples_leaf, _CATEGORY_SMOOTHING * H / N
     chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
-    n_known = 0
+    n_known, left = 0, search.sums
+    min_category, min_step = _limit_categories(N, min_samples)
     for b in range(len(counts)):
-        if counts[b] >= _MIN_CATEGORY_SAMPLES:
-            score = gradients[b] * g_unit / (hessians[b] * h_unit + _SHRINKAGE)
+        if counts[b] >= min_category:
+            score = gradients[b] * g_unit / (hessians[b] * h_unit + smoothing)
             _insert(score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[0], chosen[0])
             _insert(-score, b, min(n_known, _MAX_LEFT_CATEGORIES), scores[1], chosen[1])
             n_known += 1
-    parent_loss = G * compute_leaf_value(G, H, l2, lower, upper)
-    min_step = 0.0
     if len(counts) > _FEW_BINS:
-        l2, min_step = l2 + _SHRINKAGE, _MIN_SUBSET_SAMPLES
+        l2 += _CATEGORY_L2 * H / N
+    else:
+        min_step = 0.0
     for side in range(2):
         g, h, m, tried = 0.0, 0.0, 0.0, 0.0
         for k in range(min(_MAX_LEFT_CATEGORIES, (n_known + 1) // 2)):
@@ -324,21 +330,32 @@ def _split_categories(
             g, h, m = g + gradients[b] * g_unit, h + hessians[b] * h_unit, m + counts[b]
             if m < min_samples or h < min_hessian or m - tried < min_step:
                 continue
-            if n - m < max(min_samples, min_step) or H - h < min_hessian:
+            if N - m < max(min_samples, min_step) or H - h < min_hessian:
                 break
             tried = m
-            on_left = compute_leaf_value(g, h, l2, lower, upper)
-            on_right = compute_leaf_value(G - g, H - h, l2, lower, upper)
-            gain = parent_loss - (g * on_left + (G - g) * on_right)
-            if gain > split.gain:
-                split.gain = gain
-                left_mask[:] = 0
+            g_left, g_right = _shrink(g, l1), _shrink(G - g, l1)
+            on_left = _compute_leaf_value(g_left, h, l2, lower, upper)
+            on_right = _compute_leaf_value(g_right, H - h, l2, lower, upper)
+            gain = parent_loss - (g_left * on_left + g_right * on_right)
+            if gain > best_gain:
+                best_gain, left, bitset[:] = gain, NodeSums(g, h, m), 0
                 for j in range(k + 1):
-                    left_mask[chosen[side, j]] = 1
-                split.left_gradients, split.left_hessians, split.left_samples = g, h, m
+                    flip_bit(bitset, chosen[side, j])
+    return best_gain, left
 
 
 @inlined
+def _limit_categories(n_samples: float, min_samples_leaf: float) -> tuple[float, float]:
+    """Return the fewest samples of a category that may go left, and between two candidate subsets.
+
+    In a large node and by default, these are about LightGBM's 10 and 100. They shrink with
+    ``min_samples_leaf`` and with the node, since a small node could otherwise never be split.
+    """
+    min_category = min(max(n_samples / 400, min_samples_leaf / 4), min_samples_leaf / 2, 10.0)
+    return min_category, min(5 * (min_samples_leaf - 1), n_samples / 20, 100.0)
+
+
+@borrowing
 def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int64]) -> None:
     """Insert category ``b`` with sort key ``score`` into an ascending list of ``n`` categories.
 

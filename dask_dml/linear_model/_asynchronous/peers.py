@@ -17,8 +17,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, cast
 
@@ -36,12 +35,15 @@ from dask_dml._asynchronous.membership import (
     Trainer,
     TrainingResult,
 )
+from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.runner import train_peers
 from dask_dml._asynchronous.topology import (
     TrainingPlan,
     arrange_groups,
+    check_n_peers,
     count_mixings,
     diameter,
+    list_neighbours,
     mixing_weights,
 )
 from dask_dml._asynchronous.transport.message import Message
@@ -50,15 +52,12 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.loop import (
     Callback,
-    Event,
     FitEnded,
     FitStarted,
-    RoundEnded,
     RunSpec,
     combine_callbacks,
-    join_results,
 )
-from dask_dml._engine.query import A, Executor, Query, RoundResult
+from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -160,56 +159,6 @@ def minimise_asynchronously(
     return outcome
 
 
-@dataclass
-class Rounds:
-    """Passes a multi-stage fit's progress to the callbacks, numbering the rounds across stages."""
-
-    run: RunSpec
-    emit: Callback
-    passes: float  # passes over the full data so far
-    n_rounds: int = 0
-    # Results of the set-up queries. `add_sweeps` includes their time and traffic in its rounds.
-    spent: list[RoundResult[Any]] = field(default_factory=list)
-
-    def forward(self, event: Event) -> None:
-        """Forward a stage's `RoundEnded` event with a new round number; drop all other events."""
-        if isinstance(event, RoundEnded):
-            self.emit(replace(event, round=self.n_rounds))
-            self.passes = event.passes
-            self.n_rounds += 1
-
-    def ask(self, executor: Executor, query: Query[A]) -> A:
-        """Run a set-up query, and save its time and traffic for `add_sweeps` to report later."""
-        result = executor.ask(query, self.n_rounds)
-        self.spent.append(result)
-        return result.total
-
-    def add_sweeps(
-        self, what: str, result: RoundResult[TrainingResult], faults: Sequence[FaultEvent]
-    ) -> None:
-        """Report each asynchronous sweep over the data to the callbacks as one round.
-
-        The total time and network traffic are divided evenly among the sweeps.
-        """
-        trained = result.total.result
-        objectives = trained.arrays["objectives"].tolist()
-        whole = join_results([*self.spent, replace(result, passes=trained.values["passes"])])
-        fraction = 1.0 / len(objectives)
-        part = replace(
-            whole,
-            seconds=fraction * whole.seconds,
-            busy_s={worker: fraction * busy_s for worker, busy_s in whole.busy_s.items()},
-            nbytes=round(fraction * whole.nbytes),
-            faults=(),
-        )
-        sweep = partial(RoundEnded, self.run, round=0, order=1, what=what, gap=np.nan, n_iter=0)
-        for number, objective in enumerate(objectives, 1):
-            if number == len(objectives):
-                part = replace(part, faults=(*whole.faults, *faults))
-            passes = self.passes + fraction * whole.passes
-            self.forward(sweep(objective=objective, passes=passes, result=part))
-
-
 def _make_trainer(
     plan: TrainingPlan,
     problem: Problem,
@@ -235,12 +184,13 @@ def _make_trainer(
         return None
     if not plan.has_server:
         hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
-        groups = (plan.groups or "hosts") if plan.topology == "hybrid" else None
         tol, n_blocks = (
             _PEER_TOL_FACTOR * tol * abs(evaluation.value),
             len(executor.source.row_chunks),
         )
-        return PeerFit(problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, groups)
+        return PeerFit(
+            problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
+        )
     per_block = rounds.ask(executor, PerBlockQuery(problem.request(Ask(point, 1))))
     losses = [problem.losses(block) for block in per_block.blocks]
     value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
@@ -307,16 +257,7 @@ class PeerFit:
         members = exchange.begin_epoch()
         own = next(member for member in members if member.number == registration.number)
         groups = arrange_groups(members, self.groups)
-        # The `mixing` matrix needs one row per group, but a mismatch is an error only with the
-        # original workers. If losing a worker changes the number of groups, default weights are
-        # used instead.
-        is_first = all(member.number < len(members) for member in members)
-        if isinstance(self.mixing, np.ndarray) and is_first and len(self.mixing) != len(groups):
-            raise IncompatibleError(
-                f"Runtime(mixing=...) has shape {self.mixing.shape}, but {len(groups)} peers train "
-                "together: give a weight for each pair of them. Workers without blocks are not "
-                f"peers, and X has {self.n_blocks} blocks"
-            )
+        check_n_peers(self.mixing, members, len(groups), self.n_blocks)
         rank = next(rank for rank, group in enumerate(groups) if own in group)
         leader = groups[rank][0]
         if leader == own:
@@ -360,10 +301,8 @@ class Leader:
         self._own, *self._followers = groups[rank]
         self._n_groups = len(groups)
         weights = mixing_weights(fit.mixing, len(groups))
-        # Two peers exchange messages in both directions, even if only one of them gives the other a
-        # nonzero averaging weight.
-        linked = np.flatnonzero((weights[rank] > 0.0) | (weights[:, rank] > 0.0))
-        self._neighbours = [groups[other][0] for other in linked.tolist()]
+        linked = list_neighbours(weights, rank)
+        self._neighbours = [groups[other][0] for other in linked]
         self._weights = weights[rank, linked]
         self._n_mixings = count_mixings(weights) if fit.rule == "tracking" else 1
         self._window = -(-diameter(weights) // self._n_mixings)

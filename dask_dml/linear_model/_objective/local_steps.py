@@ -3,36 +3,22 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
-from dask_dml._engine.query import SumRecord
+from dask_dml._engine.local_sgd import StepSums
 from dask_dml._matrix.operations import as_csr
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
 
 
-@dataclass(frozen=True, slots=True)
-class StepSums(SumRecord):
-    """The result of running SGD on one block, multiplied by the block's number of rows.
-
-    Adding up the results of all blocks and dividing by `n_rows` gives their weighted average.
-    """
-
-    n_rows: int
-    state: Array  # parameters and optimiser state, laid out as in `StepRequest.state`
-    # Each output's mean training loss, where a sample's loss is measured just before training on
-    # it. If there is a validation set, this is the mean validation loss instead.
-    losses: Array  # shape (K,)
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class StepRequest(EncodedQuery[StepSums]):
-    """Query that makes every block take SGD steps on some of its rows."""
+    """Query that makes every block take SGD steps on some of its rows; see `LocalSteps`."""
 
     rule: StepRule
     # The class weights of K binary problems, shape (K, 2). Each row holds the weight of the
@@ -63,6 +49,20 @@ class StepRequest(EncodedQuery[StepSums]):
     @property
     def share(self) -> float:
         return 1.0 / self.stride
+
+    @property
+    def batch_size(self) -> int:
+        return self.rule.batch_size
+
+    @property
+    def has_validation(self) -> bool:
+        return self.validation_fraction > 0.0
+
+    def with_eta(self, eta: float) -> Self:
+        return replace(self, rule=self.rule._replace(eta=eta))
+
+    def penalty(self, parameters: Array) -> Array:
+        return self.rule.penalty(parameters)
 
     def evaluate(self, block: EncodedBlock) -> StepSums:
         """Run SGD on one block."""

@@ -21,7 +21,7 @@ import scipy.linalg
 from numpy.typing import NDArray
 
 from dask_dml._engine.query import Query, Step
-from dask_dml._engine.solver import MAX_ITER, Solver, State, check_convergence
+from dask_dml._engine.solver import MAX_ITER, NotFiniteError, Solver, State, check_convergence
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.folds import (
@@ -34,7 +34,6 @@ from dask_dml.linear_model._objective.folds import (
 )
 from dask_dml.linear_model._objective.problem import Evaluation, Problem
 from dask_dml.linear_model._objective.request import Request
-from dask_dml.linear_model._solvers.executor_wrappers import NotFiniteError
 from dask_dml.linear_model._solvers.gap import newton_direction, relative_gap
 from dask_dml.linear_model._solvers.protocol import is_negligible
 from dask_dml.linear_model._solvers.proximal import minimise_model

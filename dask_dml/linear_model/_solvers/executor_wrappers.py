@@ -15,6 +15,7 @@ import numpy as np
 from dask_dml._engine.fault_events import DISAGREE, FaultEvent
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Executor, Query, RoundResult
+from dask_dml._engine.solver import NotFiniteError
 from dask_dml._loss.losses import SquaredLoss
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError, FitError, PreconditionerLostError
@@ -190,10 +191,6 @@ class TrimmedMean(WorkerComparison):
         if isinstance(query, Request):
             return self._estimate(query, round)
         return super().ask(query, round)
-
-
-class NotFiniteError(Exception):
-    """A fit produced non-finite values, because of either the data or a faulty worker."""
 
 
 @contextmanager

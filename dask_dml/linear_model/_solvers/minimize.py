@@ -16,7 +16,7 @@ import scipy.linalg
 from scipy.special import xlogy
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.checkpoint import CheckpointManager
+from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.fault_events import DISAGREE_ADVICE
 from dask_dml._engine.loop import Callback, RunSpec, run
@@ -224,7 +224,7 @@ def minimise(
     summary: RoundResult[DataSummary],
     listeners: Sequence[Callback],
     passes: float = 1.0,
-    keeper: CheckpointManager | None = None,
+    keeper: StateKeeper | None = None,
     compares_workers: bool = False,
 ) -> Outcome:
     """Minimise an objective from the starting point `first`; see `run` and `Minimisation`."""

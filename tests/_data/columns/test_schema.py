@@ -215,7 +215,7 @@ def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(t
     model = make_pipeline(TableVectorizer(on_mismatch="raise"), Ridge()).fit(plans, plans["age"])
     plans.assign(y=plans["age"]).to_csv(tmp_path / "0.csv")
     plans.assign(y=plans["age"], plan=None).to_csv(tmp_path / "1.csv")
-    assert len(run_test_pass(model, tmp_path, "y").scored.y) == 2 * N
+    assert run_test_pass(model, tmp_path, "y").results["rows"] == 2 * N
 
 
 def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):

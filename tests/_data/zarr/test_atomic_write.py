@@ -266,7 +266,7 @@ def test_a_writer_is_told_from_others_of_the_same_number():
     assert writer["pid"] == os.getpid()
     now_s = time.time()
     assert is_running(writer, now_s)
-    assert not is_running(writer | {"started_s": writer["started_s"] - 3600.0}, now_s)
+    assert not is_running(writer | {"began_s": psutil.Process().create_time() - 3600.0}, now_s)
     unused = next(pid for pid in count(2**22 + 1) if not psutil.pid_exists(pid))
     assert not is_running(writer | {"pid": unused}, now_s)
     elsewhere = writer | {"machine": "another", "pid": unused}

@@ -135,14 +135,17 @@ def test_a_pipeline_hides_the_secret_in_an_argument():
     assert pipeline[0].checkpoint.store == URLS[1]
 
 
-@pytest.mark.parametrize(
-    "call",
-    [
-        lambda url: dml.Runtime(consistency="async", journal=url),
-        lambda url: Ridge().fit(X, X[:, 0]).report(url),
-    ],
-)
-def test_a_url_is_refused_where_a_file_is_needed(call):
+def test_a_url_is_refused_where_a_file_is_needed():
     with pytest.raises(dml.errors.IncompatibleError, match="a file on this machine") as raised:
-        call(URLS[1])
+        dml.Runtime(consistency="async", journal=URLS[1])
+    assert_hidden(everything(raised.value))
+
+
+def test_a_failed_upload_hides_the_secret_in_its_url(monkeypatch):
+    def refuse(filesystem, source, target):
+        raise PermissionError(f"no access to {URLS[1]}")
+
+    monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.put_file", refuse)
+    with pytest.raises(dml.errors.StoreError, match="cannot be written") as raised:
+        Ridge().fit(X, X[:, 0]).report(f"memory://{URLS[1].partition('://')[2]}")
     assert_hidden(everything(raised.value))

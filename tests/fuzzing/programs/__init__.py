@@ -11,6 +11,7 @@ import pickle
 from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from functools import cache
+from unittest.mock import patch
 
 import dask
 import dask.array as da
@@ -23,6 +24,8 @@ from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
 import dask_dml as dml
+from dask_dml._base import jobs
+from dask_dml._distributed.link import Link
 
 from . import catalogue
 from .catalogue import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together
@@ -53,6 +56,9 @@ def attempt(random, folder) -> None:
         if is_on_cluster := random.random() < 0.25:
             place.enter_context(Client(start_cluster()))
             place.enter_context(dask.config.set({"dml.small-bytes": 0}))
+            if random.random() < 0.5:  # The client seems to be far away, so workers drive the fits.
+                place.enter_context(patch.object(jobs, "runs_its_workers", lambda _: False))
+                place.enter_context(patch.object(jobs, "measure_link", lambda _: Link(0.03)))
         Program(random, folder).run(without=IN_PROCESS_ONLY if is_on_cluster else ())
 
 
@@ -255,10 +261,14 @@ class Program:
         name, second = self.pick("metric", catalogue.OF_PROBABILITIES), self.model.classes_[1]
         expected = self.rows["label"] == second, self.expect("predict_proba")[:, 1]
         if 0 < expected[0].sum() < len(self.rows):
-            ours = getattr(OURS, name)(self.y == second, probabilities[:, 1])
+            options = catalogue.OF_PROBABILITIES[name]
+            ours = getattr(OURS, name)(self.y == second, probabilities[:, 1], **options)
             # The metric gets the lazy probabilities, so that rounding cannot break ties otherwise.
             known = frame.compute().set_index("id").loc[self.rows["id"], "new"]
-            assert_allclose(ours, getattr(ORACLE, name)(expected[0], known), atol=0.01)
+            theirs = getattr(ORACLE, name)(expected[0], known, **options)
+            if name == "precision_recall_curve":  # its arrays differ in length
+                ours, theirs = np.concatenate(ours), np.concatenate(theirs)
+            assert_allclose(ours, theirs, atol=0.01)
 
     def residuals(self):
         predicted, y = self.model.predict(self.X), self.rows[self.target]

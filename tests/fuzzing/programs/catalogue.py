@@ -247,10 +247,12 @@ OF_AMOUNTS = {
     "mean_absolute_error": {},
     "mean_absolute_percentage_error": {},
     "mean_gamma_deviance": {},
+    "mean_pinball_loss": {"alpha": 0.9},
     "mean_poisson_deviance": {},
     "mean_squared_error": {},
     "mean_squared_log_error": {},
     "mean_tweedie_deviance": {"power": 1.5},
+    "median_absolute_error": {},
     "r2_score": {},
     "root_mean_squared_error": {},
 }
@@ -260,16 +262,19 @@ OF_LABELS = {
     "classification_report": {"zero_division": 0},
     "confusion_matrix": {},
     "f1_score": MACRO,
+    "fbeta_score": MACRO | {"beta": 2.0},
     "precision_score": MACRO,
     "recall_score": MACRO,
 }
-OF_PROBABILITIES = (
-    "average_precision_score",
-    "brier_score_loss",
-    "log_loss",
-    "roc_auc_score",
-    "roc_curve",
-)
+OF_PROBABILITIES = {
+    "average_precision_score": {},
+    "brier_score_loss": {},
+    "log_loss": {},
+    "precision_recall_curve": {},
+    "roc_auc_score": {},
+    "roc_curve": {},
+    "top_k_accuracy_score": {"k": 1},
+}
 OF_PAIRS = (
     "cosine_similarity", "euclidean_distances", "linear_kernel", "pairwise_distances",
     "pairwise_distances_argmin_min", "pairwise_kernels", "polynomial_kernel", "rbf_kernel",

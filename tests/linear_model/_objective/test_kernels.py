@@ -289,6 +289,7 @@ def hash_sums(cpu=None):
 
 @pytest.mark.slow  # every function is compiled anew
 @pytest.mark.parametrize("cpu", ["generic", pytest.param("haswell", marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
 def test_bits_are_the_same_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 

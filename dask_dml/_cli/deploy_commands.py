@@ -1,0 +1,78 @@
+"""The `dask dml` commands that hand a saved model to others: export and report."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from dask_dml._base.persistence import load_model
+from dask_dml._cli.common import (
+    check_output_free,
+    cluster_options,
+    columns_option,
+    json_option,
+    overwrite_option,
+    print_result,
+    use_cluster,
+)
+from dask_dml._cli.model_commands import open_inputs
+from dask_dml._data.io.read_frame import are_table_files
+from dask_dml._export.files import export
+from dask_dml._export.to_sql import DIALECTS
+from dask_dml._utils.paths import without_secrets
+from dask_dml.inspection._report import write_report
+
+
+@click.command("export")
+@click.argument("model")
+@click.argument("out")
+@click.option("--dialect", type=click.Choice([*DIALECTS]), help="For SQL, the database.")
+@click.option("--table", metavar="NAME", help="For SQL, the table or view with the raw columns.")
+@columns_option("--keep", "For SQL, a column to copy to the result.")
+@overwrite_option
+@json_option
+def export_command(model: str, out: str, overwrite: bool, **options: Any) -> None:
+    """Write a saved MODEL, from raw columns to predictions, as ONNX or as an SQL query.
+
+    OUT is a file or URL that ends in .onnx or .sql.
+    """
+    if out.lower().endswith(".sql") and None in (options["dialect"], options["table"]):
+        raise click.UsageError("SQL needs --dialect and --table")
+    check_output_free(out, overwrite)
+    export(load_model(model), out, **options)
+    print_result({"exported": without_secrets(out)})
+
+
+@click.command("report")
+@click.argument("model")
+@click.argument("sources", nargs=-1, required=True, metavar="SOURCE...")
+@click.option("--out", required=True, metavar="FILE", help="Output file or URL, in HTML.")
+@click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
+@click.option("--title", help="Title of the report.")
+@cluster_options
+@overwrite_option
+@json_option
+def report_command(
+    model: str,
+    sources: tuple[str, ...],
+    out: str,
+    target: str | None,
+    title: str | None,
+    overwrite: bool,
+) -> None:
+    """Write a report on a saved MODEL, with its metrics, important columns and errors.
+
+    SOURCE is the test set: a dataset, or CSV or Parquet files.
+    """
+    check_output_free(out, overwrite)
+    fitted = load_model(model)
+    use_cluster()
+    if are_table_files(sources):
+        X, y = open_inputs(sources, target, fitted=fitted)
+    elif len(sources) == 1 and target is None:
+        X, y = sources[0], None
+    else:
+        raise click.UsageError("give files with --target, or one dataset, which has its own target")
+    write_report(fitted, out, X, y, title=title)
+    print_result({"report": without_secrets(out)})

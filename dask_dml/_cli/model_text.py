@@ -1,0 +1,47 @@
+"""The text with which `dask dml info` describes a saved model."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from typing import Any
+
+from dask_dml._utils.pipelines import iter_steps, walk_steps
+
+_WIDTH, _LABEL_WIDTH, _MAX_ITEMS = 100, 12, 30
+
+
+def describe_model(model: Any) -> str:
+    """Describe the steps of a model, the columns that it takes and what it predicts."""
+    steps = [*iter_steps(model)]
+    first, last = steps[0], steps[-1]
+    names = getattr(first, "feature_names_in_", None)
+    environment = getattr(last, "environment_", {})
+    fields = {
+        "steps": " -> ".join(" ".join(repr(step).split()) for step in steps),
+        "columns": getattr(first, "n_features_in_", None) if names is None else _shorten(names),
+        "features": getattr(last, "n_features_in_", None),
+        "classes": _shorten(getattr(last, "classes_", ())),
+        "iterations": getattr(last, "n_iter_", None),
+        "privacy": ", ".join(f"{k} {v}" for k, v in getattr(last, "privacy_", {}).items()),
+        "fitted with": ", ".join(f"{name} {value}" for name, value in environment.items()),
+    }
+    lines = [_wrap(name, value, _LABEL_WIDTH) for name, value in fields.items() if _is_given(value)]
+    for vectorizer in (step for step in walk_steps(model) if hasattr(step, "_choices")):
+        rows = [*vectorizer.describe().itertuples()]
+        width = min(max(len(row.Index) for row in rows), _WIDTH // 3)
+        lines += ["", *(_wrap(r.Index, f"{r.became}: {r.reason}", width) for r in rows)]
+    return "\n".join(lines)
+
+
+def _is_given(value: Any) -> bool:
+    return value is not None and str(value) != ""
+
+
+def _shorten(items: Sequence[Any]) -> str:
+    shown = ", ".join(map(str, items[:_MAX_ITEMS]))
+    return f"{shown}, ... ({len(items):,})" if len(items) > _MAX_ITEMS else shown
+
+
+def _wrap(label: str, value: Any, width: int) -> str:
+    return textwrap.fill(f"{label:<{width}}  {value}", _WIDTH, subsequent_indent=" " * (width + 2))

@@ -1,0 +1,127 @@
+"""Measures whether this process can reach a cluster's workers, and how quickly.
+
+An address says nothing about this. Behind an SSH tunnel, the workers of a remote `LocalCluster`
+have loopback addresses, and a private address may belong to the next rack or to another continent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from distributed import Client
+from distributed.comm import get_address_host_port
+
+from dask_dml._compat.distributed import (
+    call_handler,
+    call_scheduler,
+    connection_pool,
+    fetch_workers,
+    in_loop,
+    runs_its_workers,
+)
+
+# A link with a longer round trip is slow. Within a data centre, a round trip takes under 2 ms.
+_NEAR_S = 0.005
+# A port that does not accept a connection within this time is closed.
+_CONNECT_S = 0.5
+# A worker that accepted the connection gets this long to identify itself, since it may be busy.
+_IDENTIFY_S = 10.0
+# The numbers of workers that are tried, and of connections to each.
+_N_WORKERS, _N_CONNECTIONS = 3, 3
+# A measurement is reused for this many seconds, because a laptop may move to another network.
+_VALID_S = 300.0
+
+
+class Link(NamedTuple):
+    """The network path from this process to the workers."""
+
+    round_trip_s: float  # infinite if the workers cannot be reached
+
+    @property
+    def is_near(self) -> bool:
+        """Whether the workers can be reached quickly enough for a message in every round."""
+        return self.round_trip_s <= _NEAR_S
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the workers can be reached at all, other than through the scheduler."""
+        return self.round_trip_s < math.inf
+
+    def __str__(self) -> str:
+        if not self.is_open:
+            return "the client cannot connect to the workers, only to the scheduler"
+        return f"a round trip from the client to the workers takes {1e3 * self.round_trip_s:.1f} ms"
+
+
+# Each client's link, and the time at which it was measured.
+_links: WeakKeyDictionary[Client, tuple[Link, float]] = WeakKeyDictionary()
+
+
+def measure_link(client: Client) -> Link:
+    """Return the link to a client's workers. It counts as closed while there are no workers."""
+    if runs_its_workers(client):
+        return Link(0.0)
+    link, measured_s = _links.get(client, (None, -math.inf))
+    if link is None or time.monotonic() - measured_s > _VALID_S:
+        workers = [*fetch_workers(client)][:_N_WORKERS]
+        if not workers:
+            return Link(math.inf)
+        link = Link(_time_round_trip(client, workers))
+        _links[client] = link, time.monotonic()
+    return link
+
+
+def _time_round_trip(client: Client, workers: Sequence[str]) -> float:
+    """Return the shortest round trip to the workers, or infinity if none of them is reachable."""
+    with ThreadPoolExecutor(len(workers)) as pool:
+        times_s = dict(zip(workers, pool.map(_time_connection, workers), strict=True))
+    reached = [worker for worker in workers if times_s[worker] < math.inf]
+    is_confirmed = reached and in_loop(client, _identify(client, reached)).result()
+    return min(times_s.values()) if is_confirmed else math.inf
+
+
+def _time_connection(worker: str) -> float:
+    """Time the TCP handshake, which the operating system completes even if the worker is busy."""
+    if worker.startswith("inproc://"):
+        return 0.0
+    times_s = []
+    for _ in range(_N_CONNECTIONS):
+        started_s = time.perf_counter()
+        try:
+            with socket.create_connection(get_address_host_port(worker), _CONNECT_S):
+                times_s.append(time.perf_counter() - started_s)
+        except OSError:
+            break
+        if times_s[-1] <= _NEAR_S:
+            break
+    return min(times_s, default=math.inf)
+
+
+async def _identify(client: Client, workers: Sequence[str]) -> bool:
+    """Whether an address leads to one of the cluster's workers, and not to some other program."""
+
+    async def is_ours(worker: str) -> bool:
+        direct = await call_handler(connection_pool(client), worker, "identity", _IDENTIFY_S)
+        if not isinstance(direct, dict):
+            return False
+        relayed = await call_scheduler(client, "proxy", msg={"op": "identity"}, worker=worker)
+        return bool(direct.get("id") == relayed["id"])
+
+    checks = [asyncio.ensure_future(is_ours(worker)) for worker in workers]
+    try:
+        for check in asyncio.as_completed(checks):
+            if await check:
+                return True
+    except OSError:  # the worker has just left
+        return False
+    finally:
+        for check in checks:
+            check.cancel()
+    return False

@@ -1,0 +1,229 @@
+"""The intermediate form of an exported model: a graph of expressions that are evaluated per row.
+
+Every expression is a float64, except for an input of text. A missing value is NaN, which is NULL in
+SQL. The functions here define all operations, apart from the arithmetic operators of `Expression`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from numpy.typing import NDArray
+
+# Times and durations are read as seconds. A "time" has no time zone, and an "instant" has one.
+InputKind: TypeAlias = Literal["number", "text", "time", "instant", "duration"]
+Operand: TypeAlias = "Expression | float"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Expression:
+    """An operation on other expressions. ``parameter`` holds whatever else it needs."""
+
+    operation: str
+    operands: tuple[Expression, ...] = ()
+    parameter: Any = None
+
+    def __add__(self, other: Operand) -> Expression:
+        return _apply("add", self, other)
+
+    def __sub__(self, other: Operand) -> Expression:
+        return _apply("subtract", self, other)
+
+    def __mul__(self, other: Operand) -> Expression:
+        return _apply("multiply", self, other)
+
+    def __truediv__(self, other: Operand) -> Expression:
+        return _apply("divide", self, other)
+
+    def __floordiv__(self, other: float) -> Expression:
+        return floor(self / other)
+
+    def __mod__(self, other: float) -> Expression:
+        return self - self // other * other
+
+
+class Input(NamedTuple):
+    """A raw column."""
+
+    name: str
+    kind: InputKind
+
+
+class LookupTable(NamedTuple):
+    """The result for each known key, for all other keys, and for a missing key."""
+
+    known: Mapping[Any, float]
+    other: float
+    missing: float
+
+    def get(self, key: float) -> float:
+        """Look up a number."""
+        return self.missing if math.isnan(key) else self.known.get(key, self.other)
+
+
+class Split(NamedTuple):
+    """A tree node that sends a value left if it is at most ``test``, or one of ``test``."""
+
+    operand: int
+    test: float | tuple[int, ...]
+    is_missing_left: bool
+    left: int
+    right: int
+
+
+# The root comes first, and children follow their parent. A leaf is its value.
+Nodes: TypeAlias = Sequence[Split | float]
+
+
+@dataclass(frozen=True)
+class Graph:
+    """A whole model.
+
+    If there are ``labels``, the only prediction is an index into them. ``is_matrix`` says whether
+    the predictions have the shape (n, k) in Python, rather than (n,).
+    """
+
+    inputs: Sequence[Expression]
+    predictions: Sequence[Expression]
+    is_matrix: bool = False
+    labels: NDArray[Any] | None = None
+    probabilities: Sequence[Expression] = ()
+
+    def topological_order(self) -> list[Expression]:
+        """List all expressions, each after its operands."""
+        done: dict[Expression, None] = {}
+        # Recursion would be too deep for a sum of a thousand trees.
+        stack = [*self.inputs, *self.predictions, *self.probabilities][::-1]
+        while stack:
+            if waiting := [each for each in stack[-1].operands if each not in done]:
+                stack += waiting[::-1]
+            else:
+                done[stack.pop()] = None
+        return [*done]
+
+
+def constant(value: float) -> Expression:
+    """Return the same value for every row."""
+    return Expression("constant", parameter=float(value))
+
+
+def _apply(operation: str, *operands: Operand, parameter: Any = None) -> Expression:
+    wrapped = (each if isinstance(each, Expression) else constant(each) for each in operands)
+    return Expression(operation, tuple(wrapped), parameter)
+
+
+def floor(x: Expression) -> Expression:
+    """Round down."""
+    return _apply("floor", x)
+
+
+def absolute(x: Expression) -> Expression:
+    """Return the absolute value."""
+    return _apply("absolute", x)
+
+
+def exp(x: Expression) -> Expression:
+    """Return the exponential."""
+    return _apply("exp", x)
+
+
+def asinh(x: Expression) -> Expression:
+    """Return the inverse hyperbolic sine."""
+    return _apply("asinh", x)
+
+
+def float32(x: Expression) -> Expression:
+    """Round to the nearest float32."""
+    return _apply("float32", x)
+
+
+def if_less(x: Operand, y: Operand, then: Operand, otherwise: Operand) -> Expression:
+    """Choose ``then`` if x < y. That is false if either is missing."""
+    return _apply("if_less", x, y, then, otherwise)
+
+
+def if_missing(x: Expression, then: Operand, otherwise: Operand) -> Expression:
+    """Choose ``then`` if x is missing."""
+    return _apply("if_missing", x, then, otherwise)
+
+
+def equals(x: Expression, value: float) -> Expression:
+    """Return 1 if x has the value, and otherwise 0, even if x is missing."""
+    return _apply("equals", x, parameter=float(value))
+
+
+def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: float) -> Expression:
+    """Map numbers or text to numbers; see `LookupTable`."""
+    table = LookupTable(known, other, missing)
+    if x.operation == "lookup":  # Two lookups in a row become one.
+        inner: LookupTable = x.parameter
+        known = {key: table.get(value) for key, value in inner.known.items()}
+        return lookup(x.operands[0], known, table.get(inner.other), table.get(inner.missing))
+    # The empty string stays, because `to_onnx` must know if it differs from a missing value.
+    known = {key: float(value) for key, value in known.items() if value != other or key == ""}
+    return _apply("lookup", x, parameter=LookupTable(known, float(other), float(missing)))
+
+
+def tree(operands: Sequence[Expression], nodes: Nodes) -> Expression:
+    """Return the value of the leaf that a row reaches."""
+    return Expression("tree", tuple(operands), nodes)
+
+
+def dot(operands: Sequence[Expression], weights: Iterable[float]) -> Expression:
+    """Return a weighted sum. The terms for the one-hot features of a column become one lookup."""
+    terms, groups = list[tuple[Expression, float]](), dict[Expression, dict[float, float]]()
+    for x, weight in zip(operands, map(float, weights), strict=True):
+        if x.operation == "equals":
+            group = groups.setdefault(x.operands[0], {})
+            group[x.parameter] = group.get(x.parameter, 0.0) + weight
+        else:
+            terms.append((x, weight))
+    parts = [lookup(x, group, 0.0, 0.0) for x, group in groups.items()]
+    factors = [*(weight for _, weight in terms), *[1.0] * len(parts)]
+    return _apply("dot", *(x for x, _ in terms), *parts, parameter=factors)
+
+
+def maximum(operands: Sequence[Expression]) -> Expression:
+    """Return the largest value. Either all operands are missing, or none."""
+    return _apply("maximum", *operands) if len(operands) > 1 else operands[0]
+
+
+def index_of(x: Expression, operands: Sequence[Expression]) -> Expression:
+    """Return the index of the first operand that equals x, which is missing if x is."""
+    return _apply("index_of", x, *operands)
+
+
+# -- built from the operations above --------------------------------------------------------------
+
+
+def fill(x: Expression, value: float) -> Expression:
+    """Replace missing values."""
+    return if_missing(x, value, x)
+
+
+def finite(x: Expression) -> Expression:
+    """Turn infinite values into missing ones."""
+    return if_less(absolute(x), math.inf, x, math.nan)
+
+
+def clip(x: Expression, low: float, high: float) -> Expression:
+    """Limit x to a range; a missing value stays missing."""
+    below = x if high == math.inf else if_less(high, x, high, x)
+    return below if low == -math.inf else if_less(x, low, low, below)
+
+
+def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:
+    """Return ``values[k]`` if k of the sorted edges are at most x; missing values stay missing."""
+    nodes, ranges = list[Split | float](), [(0, len(edges))]
+    for low, high in ranges:  # This builds a tree for binary search, level by level.
+        if low == high:
+            nodes.append(float(values[low]))
+            continue
+        middle = (low + high) // 2
+        below = math.nextafter(edges[middle], -math.inf)
+        nodes.append(Split(0, below, False, len(ranges), len(ranges) + 1))
+        ranges += [(low, middle), (middle + 1, high)]
+    return if_missing(x, math.nan, tree([x], nodes))

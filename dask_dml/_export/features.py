@@ -1,0 +1,125 @@
+"""The features that pass from one step of a pipeline to the next while it is exported."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeAlias
+
+from dask_dml._export.expressions import Expression, Input, InputKind, lookup
+from dask_dml.errors import IncompatibleError
+
+# Stands for all the categories that did not occur in training.
+UNSEEN = "\N{REPLACEMENT CHARACTER}unseen"
+
+
+class CannotExportError(IncompatibleError):
+    """A step has no exact translation. `translate_pipeline` adds the step's name to the message."""
+
+
+@dataclass
+class RawTable:
+    """The raw columns that a pipeline reads, and the conditions that their values must meet.
+
+    Each of ``checks`` is 0 for a valid row, and missing for a row for which `predict` would raise.
+    """
+
+    inputs: dict[str, Expression] = field(default_factory=dict)
+    checks: list[Expression] = field(default_factory=list)
+
+    def read(self, name: str, kind: InputKind) -> Expression:
+        """Return the input for a column."""
+        column = self.inputs.setdefault(name, Expression("input", parameter=Input(name, kind)))
+        if column.parameter.kind != kind:
+            raise CannotExportError(
+                f"column {name!r} is read both as {column.parameter.kind} and as {kind}: give it "
+                "to only one of these steps, or add a copy of it under another name"
+            )
+        return column
+
+
+class RawColumn(NamedTuple):
+    """A raw column, whose type is decided by the step that uses it.
+
+    ``imputed`` lists pairs of a marker, which is None for a missing value, and its replacement.
+    """
+
+    table: RawTable
+    name: str
+    imputed: tuple[tuple[str | None, str | None], ...] = ()
+
+
+class Categorical(NamedTuple):
+    """A pandas categorical. Its codes are indices into ``names``; any other code is missing."""
+
+    codes: Expression
+    names: Sequence[str]
+
+
+Feature: TypeAlias = Expression | RawColumn | Categorical
+
+
+class Features(NamedTuple):
+    """The input or output of a step, and whether Python would hold its numbers as float32."""
+
+    table: RawTable
+    columns: Sequence[Feature]
+    is_float32: bool = False
+
+    def as_numbers(self) -> list[Expression]:
+        """Return all features as numbers."""
+        return [*map(as_number, self.columns)]
+
+
+def as_number(feature: Feature, kind: InputKind = "number") -> Expression:
+    """Return a feature as a number. A raw time or duration needs its ``kind``."""
+    if isinstance(feature, Expression):
+        return feature
+    if isinstance(feature, Categorical) or feature.imputed:
+        raise CannotExportError("it takes numbers, but gets text: put an encoder before it")
+    return feature.table.read(feature.name, kind)
+
+
+def map_categories(
+    feature: Feature, spellings: Mapping[str, str], encode: Callable[[list[Any]], Iterable[float]]
+) -> Expression:
+    """Tabulate a function of categories, which takes a list with None for a missing value.
+
+    ``spellings`` maps text to the category that it stands for. All other text is unseen.
+    """
+    if isinstance(feature, Categorical):
+        *values, missing = encode([*feature.names, None])
+        return lookup(feature.codes, dict(enumerate(values)), missing, missing)
+    if isinstance(feature, Expression):
+        raise CannotExportError(
+            "it reads the numbers from an earlier step as text: give it the raw column instead"
+        )
+    keys = {old: old for old, _ in feature.imputed if old is not None} | dict(spellings)
+    given: list[str | None] = [*keys.values(), UNSEEN, None]
+    for old, new in feature.imputed:
+        given = [new if each == old else each for each in given]
+    *values, other, missing = encode(given)
+    table = dict(zip(keys, values, strict=True))
+    return lookup(feature.table.read(feature.name, "text"), table, other, missing)
+
+
+def list_spellings(categories: Collection[str]) -> dict[str, str]:
+    """Map the categories to themselves, and other common spellings to their category.
+
+    A database casts numbers and booleans to text in its own way, and CSV files pad their fields.
+    """
+    booleans = {"0": ["false", "False"], "1": ["true", "True"]}
+    booleans |= {"False": ["false", "0"], "True": ["true", "1"]}
+    spellings = {name: name for name in categories}
+    for name in categories:
+        is_integer = name.removeprefix("-").isdecimal()
+        for each in (*booleans.get(name, ()), *[f"{name}.0"] * is_integer):
+            spellings.setdefault(each, name)
+    padded = (text for each in spellings for text in (f" {each}", f"{each} "))
+    return {text: spellings.get(text.strip(), text) for text in padded} | spellings
+
+
+def nan_if_negative(codes: Iterable[int]) -> list[float]:
+    """Convert category codes to floats, with NaN for `NO_CATEGORY`."""
+    return [math.nan if code < 0 else float(code) for code in codes]

@@ -1,0 +1,117 @@
+"""`export`, which chooses the format and writes the file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Any
+
+from dask_dml._export.models import translate_pipeline
+from dask_dml._export.to_onnx import to_onnx
+from dask_dml._export.to_sql import DIALECTS, to_sql
+from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.pipelines import iter_steps
+from dask_dml.errors import IncompatibleError
+
+
+def export(
+    pipeline: Any,
+    path: str | os.PathLike[str],
+    *,
+    dialect: str | None = None,
+    table: str | Sequence[str] | None = None,
+    keep: Sequence[str] = (),
+) -> None:
+    """Write a fitted pipeline, from raw columns to predictions, as an ONNX graph or an SQL query.
+
+    Parameters
+    ----------
+    pipeline : estimator, pipeline or search
+        It may have a `TableVectorizer`, scalers, `SimpleImputer`, `OneHotEncoder`,
+        `OrdinalEncoder`, `TargetEncoder` and `PCA`, also in a `ColumnTransformer`. The last step is
+        a linear model, boosted trees, a forest, `KMeans` or `PCA`. The models of `dask_dml.privacy`
+        are exported by themselves.
+    path : str or Path
+        A path or URL that ends in ``.onnx`` or ``.sql``. An existing file is replaced once the new
+        one is complete.
+    dialect : {"duckdb", "postgresql", "sqlite"}
+        For SQL, the database.
+    table : str or sequence of str
+        For SQL, the table or view with the raw columns, such as ``"orders"`` or ``"shop.orders"``.
+        If a name contains a dot, pass the parts as a tuple.
+    keep : sequence of str
+        For SQL, the columns to copy to the result, such as the primary key.
+
+    Raises
+    ------
+    IncompatibleError
+        If a step or a column cannot be reproduced exactly, if the model is too large for the
+        database, or if the arguments do not suit the format.
+    sklearn.exceptions.NotFittedError
+        If a step is not fitted.
+    ModuleNotFoundError
+        If the format is ONNX, and the onnx package is not installed.
+
+    Notes
+    -----
+    The ONNX graph has one input of shape (n,) for each column that the pipeline uses, named after
+    it. Numbers and booleans are float64, with NaN for missing values. Times are float64 seconds
+    since 1970, in UTC if they had a time zone. Categories are strings, with "" for missing values.
+
+    Both formats output ``prediction``. Classifiers with `predict_proba` add ``probabilities`` of
+    shape (n, K) in ONNX, and a column ``probability_<class>`` for each class in SQL. For PCA or
+    several targets, ``prediction`` has shape (n, k), and SQL has ``prediction_0`` and so on.
+
+    Examples
+    --------
+    >>> import pathlib, sqlite3, tempfile
+    >>> import pandas as pd
+    >>> from sklearn.pipeline import make_pipeline
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> from dask_dml.preprocessing import TableVectorizer
+    >>> orders = pd.DataFrame({"country": ["NL", "DE"] * 10})
+    >>> model = make_pipeline(TableVectorizer(), LogisticRegression()).fit(orders, [0, 1] * 10)
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     dml.export(model, f"{folder}/model.sql", dialect="sqlite", table="orders")
+    ...     query = pathlib.Path(folder, "model.sql").read_text(encoding="utf-8")
+    >>> database = sqlite3.connect(":memory:")
+    >>> _ = orders.head(2).to_sql("orders", database)
+    >>> pd.read_sql(query, database).round(2)
+       prediction  probability_0  probability_1
+    0           0           0.84           0.16
+    1           1           0.16           0.84
+    >>> database.close()
+    """
+    suffix = PurePath(os.fspath(path)).suffix.lower()
+    if suffix == ".sql":
+        content = _write_sql(pipeline, dialect, table, keep).encode()
+    elif suffix != ".onnx":
+        raise IncompatibleError(f"path must end in .onnx or .sql, found {without_secrets(path)!r}")
+    elif dialect is not None or table is not None or len(keep):
+        raise IncompatibleError("dialect, table and keep are for SQL: leave them out for ONNX")
+    else:
+        content = to_onnx(translate_pipeline(pipeline))
+    with atomic_path(path) as temporary:
+        temporary.write_bytes(content)
+
+
+def _write_sql(pipeline: Any, dialect: Any, table: Any, keep: Sequence[str]) -> str:
+    if not (isinstance(dialect, str) and dialect in DIALECTS):
+        raise IncompatibleError(
+            f"dialect must be one of {', '.join(map(repr, DIALECTS))} for SQL, found {dialect!r}"
+        )
+    parts = table.split(".") if isinstance(table, str) else table
+    if not (parts and all(isinstance(part, str) and part for part in parts)):
+        raise IncompatibleError(
+            f"table must name the table with the raw columns for SQL, found {table!r}: pass "
+            "table='orders', for example"
+        )
+    graph = translate_pipeline(pipeline)
+    try:
+        return to_sql(graph, dialect, parts, [keep] if isinstance(keep, str) else [*map(str, keep)])
+    except IncompatibleError as error:
+        *_, model = iter_steps(pipeline)
+        message = f"{type(model).__name__} cannot be exported to {dialect}: {error}"
+        raise IncompatibleError(message) from None

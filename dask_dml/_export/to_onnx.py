@@ -1,0 +1,206 @@
+"""Translates a graph of expressions to ONNX. Each expression becomes a tensor of shape (n,)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from dask_dml._export.expressions import Expression, Graph, LookupTable, Nodes, Split
+from dask_dml._utils.lazy_import import import_extra
+from dask_dml._utils.version import __version__
+from dask_dml.errors import IncompatibleError
+
+_ML = "ai.onnx.ml"
+# These are the first versions in which trees have float64 values and sets of categories.
+_IR_VERSION, _OPSETS = 10, {"": 21, _ML: 5}
+_AT_MOST, _MEMBER = 0, 6  # modes of the splits of a TreeEnsemble
+_OPERATORS = {
+    "add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div",
+    "floor": "Floor", "absolute": "Abs", "exp": "Exp", "maximum": "Max",
+}  # fmt: skip
+_OUTPUTS = "prediction", "probabilities"
+
+
+def to_onnx(graph: Graph) -> bytes:
+    """Return the contents of an ONNX file."""
+    onnx, names = _import_onnx(), [each.parameter.name for each in graph.inputs]
+    if reserved := [name for name in names if name in ("", *_OUTPUTS)]:
+        raise IncompatibleError(
+            f"column {reserved[0]!r} cannot be an input in ONNX, where a name must not be empty or "
+            "that of an output: rename the column, and fit again"
+        )
+    writer = _Writer("_" * (1 + max(len(name) - len(name.lstrip("_")) for name in names)))
+    for expression in graph.topological_order():
+        writer.tensors[expression] = writer.translate(expression)
+    prediction, dtype, shape = writer.tensors[graph.predictions[0]], onnx.TensorProto.DOUBLE, ["n"]
+    if graph.is_matrix:
+        prediction, shape = writer.stack(graph.predictions), ["n", len(graph.predictions)]  # type: ignore[list-item]
+    elif graph.labels is not None:
+        labels = np.array(graph.labels.tolist()) if graph.labels.dtype == object else graph.labels
+        known = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
+        dtype = writer.constants[-1].data_type
+        prediction = writer.add("Gather", known, writer.cast(prediction, np.int64))
+    outputs = [writer.output(prediction, _OUTPUTS[0], dtype, shape)]
+    if graph.probabilities:
+        matrix, width = writer.stack(graph.probabilities), len(graph.probabilities)
+        outputs.append(writer.output(matrix, _OUTPUTS[1], onnx.TensorProto.DOUBLE, ["n", width]))
+    inputs = [_declare_input(*each.parameter) for each in graph.inputs]
+    model = onnx.helper.make_model(
+        onnx.helper.make_graph(writer.nodes, "pipeline", inputs, outputs, writer.constants),
+        producer_name="dask_dml",
+        producer_version=__version__,
+        ir_version=_IR_VERSION,
+        opset_imports=[onnx.helper.make_opsetid(*opset) for opset in _OPSETS.items()],
+    )
+    return bytes(model.SerializeToString())
+
+
+def _import_onnx() -> Any:
+    return import_extra("onnx", "onnx", "export to ONNX")
+
+
+def _declare_input(name: str, kind: str) -> Any:
+    onnx = _import_onnx()
+    dtype = onnx.TensorProto.STRING if kind == "text" else onnx.TensorProto.DOUBLE
+    return onnx.helper.make_tensor_value_info(name, dtype, ["n"], doc_string=kind)
+
+
+class _Writer:
+    """Collects nodes and constants. No column's name starts with ``prefix``, and all others do."""
+
+    def __init__(self, prefix: str) -> None:
+        self._onnx = _import_onnx()
+        self.nodes, self.constants = list[Any](), list[Any]()
+        self.tensors: dict[Expression, str] = {}
+        self._prefix, self._matrices = prefix, dict[tuple[Expression, ...], str]()
+
+    def constant(self, values: Any, dtype: Any = np.float64) -> str:
+        name = f"{self._prefix}c{len(self.constants)}"
+        self.constants.append(self._onnx.numpy_helper.from_array(np.array(values, dtype), name))
+        return name
+
+    def add(self, operator: str, *inputs: str, domain: str = "", **attributes: Any) -> str:
+        name = f"{self._prefix}{len(self.nodes)}"
+        for key, value in attributes.items():
+            if isinstance(value, np.ndarray):
+                attributes[key] = self._onnx.numpy_helper.from_array(value)
+        self.nodes.append(
+            self._onnx.helper.make_node(operator, inputs, [name], domain=domain, **attributes)
+        )
+        return name
+
+    def output(self, tensor: str, name: str, dtype: int, shape: Sequence[Any]) -> Any:
+        self.nodes.append(self._onnx.helper.make_node("Identity", [tensor], [name]))
+        return self._onnx.helper.make_tensor_value_info(name, dtype, shape)
+
+    def cast(self, tensor: str, dtype: Any = np.float64) -> str:
+        return self.add(
+            "Cast", tensor, to=self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
+        )
+
+    def stack(self, expressions: Sequence[Expression]) -> str:
+        """Return a matrix with these columns."""
+        if (key := tuple(expressions)) not in self._matrices:
+            axis = self.constant([1], np.int64)
+            columns = [self.add("Unsqueeze", self.tensors[each], axis) for each in key]
+            self._matrices[key] = self.add("Concat", *columns, axis=1)
+        return self._matrices[key]
+
+    def flatten(self, column: str) -> str:
+        return self.add("Squeeze", column, self.constant([1], np.int64))
+
+    def translate(self, expression: Expression) -> str:
+        """Add the nodes of an expression whose operands are done, and return its tensor's name."""
+        operands, parameter = expression.operands, expression.parameter
+        x = [self.tensors[each] for each in operands]
+        match expression.operation:
+            case "input":
+                return str(parameter.name)
+            case "constant":
+                return self.constant(parameter)
+            case "asinh":
+                return self._asinh(x[0])
+            case "float32":
+                return self.cast(self.cast(x[0], np.float32))
+            case "if_less":
+                return self.add("Where", self.add("Less", *x[:2]), *x[2:])
+            case "if_missing":
+                return self.add("Where", self.add("IsNaN", x[0]), *x[1:])
+            case "equals":
+                return self.cast(self.add("Equal", x[0], self.constant(parameter)))
+            case "lookup":
+                return self._lookup(operands[0], parameter)
+            case "tree":
+                return self._tree(self.stack(operands), parameter)
+            case "dot":
+                weights = self.constant(np.reshape(parameter, (-1, 1)))
+                return self.flatten(self.add("MatMul", self.stack(operands), weights))
+            case "index_of":  # A label cannot be missing in ONNX, so that case gives 0.
+                is_equal = self.add("Equal", self.stack(operands[1:]), self.stack(operands[:1]))
+                matches = self.cast(is_equal, np.int32)
+                return self.cast(self.add("ArgMax", matches, axis=1, keepdims=0))
+            case operation:
+                return self.add(_OPERATORS[operation], *x)
+
+    def _asinh(self, x: str) -> str:
+        """Compute asinh from the logarithm, since ONNX Runtime has it only for float32."""
+        size = self.add("Abs", x)
+        root = self.add("Sqrt", self.add("Add", self.add("Mul", x, x), self.constant(1.0)))
+        # The square overflows for huge values, which then equal the root anyway.
+        root = self.add("Where", self.add("Less", size, self.constant(1e100)), root, size)
+        return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", size, root)))
+
+    def _lookup(self, x: Expression, table: LookupTable) -> str:
+        known, tensor = dict(table.known), self.tensors[x]
+        if x.operation == "input" and x.parameter.kind == "text":
+            if not np.array_equal(known.setdefault("", table.missing), table.missing, True):
+                raise IncompatibleError(
+                    f"column {x.parameter.name!r} has the empty string as a category, but in ONNX "
+                    "it stands for a missing value: replace it with None, and fit again"
+                )
+            keys: dict[str, Any] = {"keys_strings": [*known]}
+        else:
+            known[math.nan], keys = table.missing, {}
+            keys["keys_tensor"] = np.array([*known], np.float64)
+        at = self.add(
+            "LabelEncoder",
+            tensor,
+            domain=_ML,
+            **keys,
+            values_tensor=np.arange(len(known), dtype=np.int64),
+            default_tensor=np.array([len(known)], np.int64),
+        )
+        return self.add("Gather", self.constant([*known.values(), table.other]), at)
+
+    def _tree(self, matrix: str, nodes: Nodes) -> str:
+        if len(nodes) == 1:  # ONNX has no tree without a split.
+            nodes = [Split(0, 0.0, False, 1, 2), nodes[0], nodes[0]]
+        splits = [node for node in nodes if isinstance(node, Split)]
+        # ONNX numbers the splits and the leaves separately.
+        is_leaf = np.array([not isinstance(node, Split) for node in nodes])
+        numbers = np.where(is_leaf, is_leaf.cumsum(), (~is_leaf).cumsum()) - 1
+        left, right = np.array([(split.left, split.right) for split in splits]).T
+        has_set = [isinstance(split.test, tuple) for split in splits]
+        members = [m for s in splits if isinstance(s.test, tuple) for m in (*s.test, math.nan)]
+        column = self.add(
+            "TreeEnsemble",
+            matrix,
+            domain=_ML,
+            n_targets=1,
+            tree_roots=[0],
+            nodes_featureids=[split.operand for split in splits],
+            nodes_modes=np.where(has_set, _MEMBER, _AT_MOST).astype(np.uint8),
+            nodes_splits=np.array([0.0 if isinstance(s.test, tuple) else s.test for s in splits]),
+            nodes_missing_value_tracks_true=[int(split.is_missing_left) for split in splits],
+            nodes_truenodeids=numbers[left].tolist(),
+            nodes_trueleafs=is_leaf[left].astype(int).tolist(),
+            nodes_falsenodeids=numbers[right].tolist(),
+            nodes_falseleafs=is_leaf[right].astype(int).tolist(),
+            leaf_targetids=[0] * int(is_leaf.sum()),
+            leaf_weights=np.array([node for node in nodes if not isinstance(node, Split)]),
+            membership_values=np.array(members, np.float64) if members else None,
+        )
+        return self.flatten(column)

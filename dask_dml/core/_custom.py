@@ -1,0 +1,338 @@
+"""Training and prediction for custom models, whose code must not depend on where it runs.
+
+Built-in queries accept blocks in any storage format, and know which arrays are shared. Custom code
+gets blocks in one format, whichever container the data came in, and cannot modify shared arrays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from copy import copy
+from dataclasses import dataclass, fields, is_dataclass, replace
+from functools import partial
+from typing import Any, Self, TypeVar
+
+import numpy as np
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._data.dask_arrays import flatten_samples
+from dask_dml._data.dask_frames import as_predictions
+from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.targets import TargetKind
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
+from dask_dml._engine.query import A, Block, Executor, Query, RoundResult, Step
+from dask_dml._engine.solver import S, Solver
+from dask_dml._matrix.operations import as_csr, is_csr
+from dask_dml.core._estimator import Estimator
+from dask_dml.errors import DataError, IncompatibleError
+
+T = TypeVar("T")
+
+
+def train(
+    estimator: Estimator,
+    make_solver: Callable[[DataSummary], Solver[S]],
+    X: Any,
+    y: Any = None,
+    sample_weight: Any = None,
+) -> S:
+    """Run a solver on the data, and return its final state.
+
+    This also sets the fitted attributes that are listed in `Estimator`, and `classes_` if the
+    estimator inherits from scikit-learn's `ClassifierMixin`.
+
+    Parameters
+    ----------
+    estimator : Estimator
+        The estimator being fitted. It provides the runtime, callbacks and checkpoint location.
+    make_solver : callable
+        Creates the solver from a `DataSummary`, which includes the class labels, and the mean and
+        variance of each feature.
+    X : array-like, sparse matrix, dask array, dask DataFrame, Dataset, path or URL
+        Features of shape (n, p), or samples of any shape, such as images of shape (n, c, h, w).
+        Queries get float32 if X is float32 or float16, and float64 otherwise.
+    y : array-like, dask array or Series of shape (n,) or (n, T), optional
+        Numbers, or for a classifier, labels of any type.
+    sample_weight : array-like, dask array or Series of shape (n,), optional
+
+    Raises
+    ------
+    DataError
+        If the data contains missing or infinite values. The message names the column.
+    IncompatibleError
+        If a query or step modifies its own fields or a block's arrays.
+    ClusterError
+        If the cluster cannot run a fit.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from dask_dml.core import CONVERGED, Estimator, Query, RunParameters, Solver, State
+    >>> from dask_dml.core import train, with_parameters
+    >>> class SumOfSquares(Query):
+    ...     def __call__(self, block):
+    ...         return np.sum(block.X**2)
+    >>> class OneRound(Solver):
+    ...     def start(self):
+    ...         return State()
+    ...     def ask(self, state):
+    ...         return SumOfSquares()
+    ...     def tell(self, state, query, answer):
+    ...         return State(value=float(answer), n_iter=1, reason=CONVERGED)
+    >>> @with_parameters
+    ... class Model(RunParameters, Estimator):
+    ...     pass
+    >>> model = Model()
+    >>> train(model, lambda summary: OneRound(), [[1.0], [2.0], [3.0]]).value
+    14.0
+    >>> model.n_iter_
+    1
+    """
+    estimator._check_arguments()
+    rows, form = open_samples(estimator, X, y, sample_weight)
+    with estimator._open_run(rows) as run:
+        summary = run.summarise(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
+        solver, spec = make_solver(summary.total), run.describe(type(estimator).__name__)
+        guarded = replace(run, executor=_GuardedExecutor(run.executor, form))
+        state: S
+        state, passes = guarded.train(solver, spec, summary)
+    estimator.n_iter_, estimator.n_passes_ = state.n_iter, passes
+    estimator.sample_shape_ = form.shape or (estimator.n_features_in_,)
+    if estimator._target_kind is TargetKind.CLASSES:
+        estimator.classes_ = summary.total.classes
+    return state
+
+
+def ask(
+    estimator: Estimator,
+    query: Query[A],
+    X: Any,
+    y: Any = None,
+    sample_weight: Any = None,
+    steps: Sequence[Step] = (),
+) -> A:
+    """Evaluate a query on every block of the data, and return the sum of the results.
+
+    The query runs on the runtime of ``estimator``, which must be fitted. The ``steps`` are run on
+    every block first. See `train` for the accepted inputs.
+
+    Examples
+    --------
+    >>> from dask_dml.core import Query, ask
+    >>> from dask_dml.linear_model import LogisticRegression
+    >>> class ColumnTotals(Query):
+    ...     def __call__(self, block):
+    ...         return block.X.sum(axis=0)
+    >>> X, y = [[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1]
+    >>> model = LogisticRegression().fit(X, y)
+    >>> ask(model, ColumnTotals(), X, y).tolist()
+    [6.0]
+    """
+    rows, form = open_samples(estimator, X, y, sample_weight)
+    check_sample_shape(estimator, form)
+    guarded = [_GuardedStep(step, form) for step in steps]
+    return estimator._ask(_GuardedQuery(query, form), rows.X, rows.y, rows.sample_weight, guarded)
+
+
+def map_rows(estimator: Estimator, function: Callable[[Any], Any], X: Any, meta: Any = None) -> Any:
+    """Apply a function to each block of samples, as a model's `predict` or `transform` does.
+
+    Parameters
+    ----------
+    estimator : Estimator
+        A fitted estimator. X must have the features that it was fitted on.
+    function : callable
+        Takes n samples, in the format of ``Block.X``, and returns an array with n rows.
+    X : see `train`
+    meta : ndarray, optional
+        An example of the function's result. By default, the function is called on a sample of
+        zeros to find the dtype and the shape.
+
+    Returns
+    -------
+    ndarray, dask array or dask Series
+        The result is lazy if X is. One value for each row of a dask DataFrame gives a Series.
+
+    Raises
+    ------
+    DataError
+        If X has other features, or samples of another shape, than the training data.
+
+    Examples
+    --------
+    >>> import dask.array as da
+    >>> from dask_dml.cluster import KMeans
+    >>> from dask_dml.core import map_rows
+    >>> model = KMeans(1).fit([[0.0, 0.0], [2.0, 2.0]])
+    >>> center = model.cluster_centers_[0]
+    >>> offsets = map_rows(model, lambda X: X - center, da.zeros((4, 2), chunks=2))
+    >>> offsets.shape, offsets[0].compute().tolist()
+    ((4, 2), [-1.0, -1.0])
+    """
+    rows, form = open_samples(estimator, X)
+    check_sample_shape(estimator, form)
+    if meta is None:
+        with np.errstate(all="ignore"):
+            meta = function(form.features(np.zeros((1, estimator.n_features_in_), rows.dtype)))
+    empty = np.asarray(meta)[:0]
+    apply = partial(_apply, function, form, empty)
+    mapped = estimator._map_rows(apply, rows.X, empty.dtype, empty.shape[1:])
+    return as_predictions(mapped, estimator)
+
+
+def _apply(function: Callable[[Any], Any], form: BlockFormat, empty: Any, X: Any) -> Any:
+    return function(form.features(X)) if X.shape[0] else empty
+
+
+@dataclass(frozen=True)
+class BlockFormat:
+    """Converts blocks from the way that they are stored to the way that custom code gets them."""
+
+    shape: tuple[int, ...]  # the shape of a sample if it has several dimensions, and otherwise ()
+    has_target: bool
+
+    def features(self, X: Any) -> Any:
+        """Return a block's samples as read-only floats of their original shape."""
+        if is_csr(X):
+            X = as_csr(X)
+        elif isinstance(X, np.ndarray):
+            X = np.asarray(X, np.float32 if X.dtype in (np.float16, np.float32) else np.float64)
+            X = X.reshape(len(X), *self.shape) if self.shape else X
+        return read_only(X)
+
+    def __call__(self, block: Block) -> Block:
+        y = block.y if self.has_target else None
+        return read_only(block._replace(X=None, y=y))._replace(X=self.features(block.X))
+
+
+def open_samples(
+    estimator: Estimator, X: Any, y: Any = None, sample_weight: Any = None
+) -> tuple[Rows, BlockFormat]:
+    """Like `open_rows`, but also for samples of several dimensions, which are stored flat."""
+    rows = open_rows(X, y, sample_weight)
+    if rows.dataset is not None:
+        y, stored = rows.y, rows.dataset.y
+        if y is None and stored is not None:
+            # An unsupervised model may be fitted on a dataset with text labels.
+            is_usable = stored.dtype.kind in "biuf" or estimator._target_kind is not TargetKind.NONE
+            y = stored if is_usable else None
+        return replace(rows, y=y), BlockFormat((), y is not None)
+    X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
+    if isinstance(X, np.ndarray) and X.dtype == np.float16:
+        X = X.astype(np.float32)  # as for a frame; scikit-learn would choose float64
+    shape = tuple(X.shape[1:]) if getattr(X, "ndim", 0) > 2 else ()
+    return replace(rows, X=flatten_samples(X) if shape else X), BlockFormat(shape, y is not None)
+
+
+def check_sample_shape(estimator: Estimator, form: BlockFormat) -> None:
+    """Raise a `DataError` if the samples have other dimensions than those of the training data.
+
+    The numbers of features of matrices are compared later, together with their names.
+    """
+    check_is_fitted(estimator)
+    fitted = vars(estimator).get("sample_shape_", (estimator.n_features_in_,))
+    if form.shape != (fitted if len(fitted) > 1 else ()):
+        found = f"samples of shape {form.shape}" if form.shape else "flat samples"
+        raise DataError(
+            f"X has {found}, but {type(estimator).__name__} was fitted on samples of shape "
+            f"{fitted}: use X.reshape{(-1, *fitted)}"
+        )
+
+
+def read_only(value: T) -> T:
+    """Return a copy of nested containers and objects, with read-only views of their arrays."""
+    given: Any = value
+    if isinstance(given, np.ndarray):
+        result: Any = given.view()
+        result.flags.writeable = False
+    elif type(given) is dict:
+        result = {key: read_only(item) for key, item in given.items()}
+    elif isinstance(given, list | tuple):
+        result = getattr(type(given), "_make", type(given))(map(read_only, given))
+    elif names := _list_attributes(given):
+        result = copy(given)
+        for name in names:
+            object.__setattr__(result, name, read_only(getattr(given, name)))
+    else:
+        return value
+    protected: T = result
+    return protected
+
+
+def _list_attributes(value: Any) -> list[str]:
+    if is_csr(value):
+        return ["data", "indices", "indptr"]
+    if is_dataclass(value) and not isinstance(value, type):
+        return [field.name for field in fields(value)]
+    return [*getattr(value, "__dict__", ())] if isinstance(value, Query | Step) else []
+
+
+def call_guarded(function: Callable[..., T], *arguments: Any) -> T:
+    """Call custom code, and explain NumPy's error if it writes to a read-only array."""
+    try:
+        return function(*arguments)
+    except ValueError as error:
+        if "read-only" not in str(error):
+            raise
+        raise IncompatibleError(
+            f"{getattr(function, '__name__', type(function).__name__)} modifies an array that "
+            f"other blocks or later rounds also use, and which is therefore read-only ({error}): "
+            "work on a copy, as in point = point.copy()"
+        ) from error
+
+
+def _of_inner(name: str) -> Any:
+    return property(lambda guard: getattr(guard.inner, name))
+
+
+@dataclass(frozen=True)
+class _GuardedQuery(Query[A]):
+    """Runs a custom query on a formatted block, with all shared arrays read-only."""
+
+    inner: Query[A]
+    form: BlockFormat
+
+    reads, is_aggregate, is_bulky = map(_of_inner, ("reads", "is_aggregate", "is_bulky"))
+    label, what, order, share = map(_of_inner, ("label", "what", "order", "share"))
+    class_name, result_nbytes = map(_of_inner, ("class_name", "result_nbytes"))
+
+    def __call__(self, block: Block) -> A:
+        return call_guarded(read_only(self.inner), self.form(block))
+
+    @property
+    def delta(self) -> Self:
+        return replace(self, inner=self.inner.delta)
+
+    def needed_blocks(self) -> Collection[int] | None:
+        return self.inner.needed_blocks()
+
+    def finish(self, total: A) -> A:
+        return self.inner.finish(total)
+
+
+@dataclass(frozen=True)
+class _GuardedStep(Step):
+    """Like `_GuardedQuery`, for a step."""
+
+    inner: Step
+    form: BlockFormat
+
+    name, reads = map(_of_inner, ("name", "reads"))
+
+    def __call__(self, block: Block) -> Any:
+        return call_guarded(read_only(self.inner), self.form(block))
+
+    def for_block(self, number: int) -> Step:
+        return replace(self, inner=self.inner.for_block(number))
+
+
+class _GuardedExecutor(Executor):
+    def __init__(self, inner: Executor, form: BlockFormat) -> None:
+        super().__init__(inner)
+        self._form = form
+
+    def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+        return self.inner.ask(_GuardedQuery(query, self._form), round)
+
+    def derive(self, step: Step) -> None:
+        self.inner.derive(_GuardedStep(step, self._form))

@@ -1,0 +1,360 @@
+"""The training loop of random forests, and what the blocks compute for it.
+
+A tree predicts all classes at once. Several trees grow at the same time, to share the requests.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass, replace
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._engine.query import Block, Query, SumRecord
+from dask_dml._engine.solver import check_convergence
+from dask_dml._utils.typing import Array
+from dask_dml.ensemble import _solver
+from dask_dml.ensemble._block_state import (
+    HistogramQuery,
+    InitBlockState,
+    StartTrees,
+    TreeBlockState,
+)
+from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
+from dask_dml.ensemble._kernels.impurity import ImpuritySettings, find_purest_splits
+from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG
+from dask_dml.ensemble._kernels.sparse_histograms import (
+    CellFormat,
+    add_sparse_histograms,
+    build_sparse_histograms,
+    draw_bootstrap,
+)
+from dask_dml.ensemble._predictor import Trees
+from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
+
+# The trees that grow at the same time may take this much memory in the driver, and as much again on
+# the blocks. A tree takes `_TREE_ROW_BYTES` for each sample.
+_GROWING_BYTES, _TREE_ROW_BYTES, _NODE_BYTES = 2**26, 8, 160
+# More trees in a batch save requests, but their histograms should not be much larger than this.
+_BATCH_CELLS, _CELL_BYTES = 2**20, 24
+# The search for splits runs on several threads. Each task handles about this many cells.
+_TASK_CELLS = 2**15
+
+
+class ForestObjective(NamedTuple):
+    """How the samples are drawn for the next ``n_trees`` trees, and converted to integers."""
+
+    baseline: Array  # zeros, one for each output
+    n_trees: int
+    seed: int
+    # The mean number of times that a sample of weight 1 is drawn; 0 without bootstrapping.
+    rate: float
+    settings: ImpuritySettings
+    cell_format: CellFormat
+
+
+@dataclass(frozen=True, slots=True)
+class TargetRange(SumRecord):
+    """The smallest and the largest target among the samples that have weight."""
+
+    lowest: float
+    highest: float
+
+    def __add__(self, other: Self) -> Self:
+        return type(self)(min(self.lowest, other.lowest), max(self.highest, other.highest))
+
+
+class FindTargetRange(Query[TargetRange]):
+    """Finds the `TargetRange`."""
+
+    reads = frozenset({"y", "sample_weight"})
+
+    def __call__(self, block: Block) -> TargetRange:
+        y, weight = np.asarray(block.y, np.float64), block.sample_weight
+        y = y if weight is None else y[weight > 0]
+        return TargetRange(float(y.min(initial=np.inf)), float(y.max(initial=-np.inf)))
+
+
+@dataclass(frozen=True, slots=True)
+class OutOfBagSums(SumRecord):
+    """Sums over the samples that have an out-of-bag prediction."""
+
+    n_samples: int
+    loss: float  # the number of wrong classes, or the sum of the squared errors
+    # The sum of the targets and of their squares, measured from the smallest target.
+    targets: float
+    squares: float
+
+    @property
+    def mean_loss(self) -> float:
+        """The error rate or the mean squared error; NaN if there are no such samples."""
+        return self.loss / self.n_samples if self.n_samples else math.nan
+
+    @property
+    def r2(self) -> float:
+        """The R2 of a regressor."""
+        scatter = self.squares - self.targets**2 / max(self.n_samples, 1)
+        return 1.0 - (self.loss / scatter if scatter > 0.0 else self.mean_loss)
+
+
+class ForestBlockState(TreeBlockState):
+    """A block's training state for a random forest.
+
+    A sample's contribution to a tree is the number of times that it is drawn. The raw predictions
+    are out-of-bag: for each sample, they sum only the trees that were not trained on it. Their
+    last row counts those trees.
+    """
+
+    _updated_groups = slice(OUT_OF_BAG, OUT_OF_BAG + 1)
+    weights_and_targets: NDArray[np.int64] | None = None  # see `build_sparse_histograms`
+
+    def _reset_raw_predictions(self, objective: ForestObjective) -> Array:
+        return np.zeros((len(objective.baseline) + 1, len(self.samples.target)))
+
+    def _add_trees(self, bins: Any, trees: Trees, first: int, objective: ForestObjective) -> None:
+        for t in range(first, len(trees)):
+            rows = np.flatnonzero(self._draw(objective._replace(n_trees=1), t)[0] == 0)
+            votes = np.zeros((len(self.raw_predictions), len(rows)))
+            votes[-1] = 1.0
+            trees.take(t, t + 1).add_predictions(bins[rows], self.layout, votes)
+            self.raw_predictions[:, rows] += votes
+
+    def _add_leaves(self, grown: GrownTrees) -> None:
+        values = np.column_stack([grown.values, np.ones(len(grown.values))])
+        super()._add_leaves(grown._replace(values=values))
+
+    def _draw(self, objective: ForestObjective, n_finished: int) -> NDArray[np.int32]:
+        """Return how many times each sample is drawn for each of the next trees."""
+        samples = self.samples
+        draws = np.empty((objective.n_trees, len(samples.target)), np.int32)
+        if objective.rate == 0.0:
+            draws[:] = samples.is_training
+        else:
+            weight = np.ones(len(samples.target)) if samples.weight is None else samples.weight
+            seed = (objective.seed << 32) + n_finished
+            draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
+        return draws
+
+    def _begin_trees(
+        self, objective: ForestObjective, n_finished: int
+    ) -> tuple[OutOfBagSums, NDArray[np.bool_]]:
+        samples, settings = self.samples, objective.settings
+        self._contributions = self._draw(objective, n_finished)
+        if self.weights_and_targets is None:
+            self.weights_and_targets = self._convert_to_integers(settings)
+        is_scored = (self.raw_predictions[-1] > 0.0) & samples.is_training
+        predictions, target = self.out_of_bag_predictions[is_scored], samples.target[is_scored]
+        if settings.n_classes:
+            is_binary = predictions.shape[1] == 1
+            labels = predictions[:, 0] > 0.5 if is_binary else predictions.argmax(axis=1)
+            sums = float(np.count_nonzero(labels != target)), 0.0, 0.0
+        else:
+            errors, shifted = predictions[:, 0] - target, target - settings.origin
+            sums = float((errors**2).sum()), float(shifted.sum()), float((shifted**2).sum())
+        return OutOfBagSums(len(target), *sums), self._contributions > 0
+
+    def _convert_to_integers(self, settings: ImpuritySettings) -> NDArray[np.int64]:
+        samples = self.samples
+        weight = samples.is_training.astype(np.float64)
+        if settings.has_rounded_weights and samples.weight is not None:
+            weight = samples.weight
+        target = samples.target
+        if not settings.n_classes:
+            shifted = np.where(weight > 0.0, target - settings.origin, 0.0)
+            target = np.rint(weight * shifted / settings.target_unit)
+        units = np.maximum(np.rint(weight / settings.weight_unit), 1.0)
+        return np.column_stack([units.astype(np.int64), target.astype(np.int64)])
+
+    @property
+    def out_of_bag_predictions(self) -> Array:
+        """The mean of the trees that were not trained on a sample, shape (n, K); NaN if none."""
+        n_votes = self.raw_predictions[-1]
+        return np.asarray((self.raw_predictions[:-1] / np.where(n_votes > 0.0, n_votes, np.nan)).T)
+
+
+def predict_out_of_bag(
+    init_step: InitBlockState, query: StartTrees, number: int, bins: Any, y: Any, weight: Any
+) -> Array:
+    """Return the out-of-bag predictions of a fitted forest for one block of its training data."""
+    state = init_step(Block(number, bins, y, weight))
+    assert isinstance(state, ForestBlockState)
+    state.start(bins, query)
+    return state.out_of_bag_predictions
+
+
+@dataclass(frozen=True, slots=True)
+class SparseHistograms:
+    """The occupied cells of some nodes' histograms; see `_kernels/sparse_histograms.py`."""
+
+    cells: NDArray[np.int64]
+    starts: NDArray[np.int64]  # Node i has `cells[starts[i] : starts[i + 1]]`; empty for no cells.
+    count_bits: int
+
+    def __add__(self, other: Self) -> Self:
+        if not (len(self.starts) and len(other.starts)):
+            return self if len(self.starts) else other
+        cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
+        starts, given = np.empty_like(self.starts), (self.cells, self.starts)
+        add_sparse_histograms(*given, other.cells, other.starts, self.count_bits, cells, starts)
+        return type(self)(cells[: starts[-1]], starts, self.count_bits)
+
+    @property
+    def zero(self) -> Self:
+        """Empty histograms; this declares that the order of additions is free (see `TreeSum`)."""
+        return type(self)(np.empty((0, 0), np.int64), np.empty(0, np.int64), self.count_bits)
+
+    @property
+    def nbytes(self) -> int:
+        return self.cells.nbytes + self.starts.nbytes
+
+
+@dataclass(frozen=True)
+class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
+    """Builds the histograms of some nodes, for the features that each has drawn."""
+
+    def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> SparseHistograms:
+        objective, layout, pool = self.start.objective, states[0].layout, states[0].buffer_pool
+        assert isinstance(objective, ForestObjective)
+        spans = sum(state.spans[self.nodes[:, 0], IN_BAG] for state in states)
+        max_cells = layout.max_bins << objective.cell_format.class_bits
+        n_cells = _bound_cells(np.diff(spans)[:, 0], self.nodes[:, -1], max_cells).sum()
+        scratch = pool.empty((4, int(addresses["n_samples"].sum())), np.int64)
+        cells = pool.empty((int(n_cells) + 1, 2 if objective.settings.n_classes else 3), np.int64)
+        starts = np.empty(len(self.nodes) + 1, np.int64)
+        build_sparse_histograms(
+            addresses,
+            np.array([state.weights_and_targets.ctypes.data for state in states], np.int64),
+            layout.n_narrow,
+            layout.offsets,
+            layout.zero_bins,
+            objective.cell_format,
+            self.nodes,
+            cells,
+            starts,
+            scratch,
+        )
+        return SparseHistograms(cells[: starts[-1]], starts, objective.cell_format.count_bits)
+
+
+def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], max_cells: int) -> Any:
+    """Return the most cells that each node can have, given the most that one feature can have."""
+    return np.minimum(n_samples, max_cells) * n_features
+
+
+class ForestSolver(EnsembleSolver):
+    """Grows a random forest, each node of which draws ``n_features`` features.
+
+    ``prior`` is the prediction of a tree whose bootstrap sample is empty.
+    """
+
+    # The out-of-bag sums of the trees of a warm start, unless the fit resumed from a checkpoint.
+    initial_sums: OutOfBagSums | None = None
+
+    def __init__(
+        self,
+        setup: TrainingSetup,
+        parameters: TreeParameters,
+        init_step: InitBlockState,
+        max_iter: int,
+        objective: ForestObjective,
+        n_features: int,
+        prior: Array,
+    ) -> None:
+        super().__init__(setup, parameters, init_step, max_iter)
+        self._objective, self._n_features, self._prior = objective, n_features, prior
+        layout, n_rows = parameters.layout, setup.summary.n_rows
+        sizes = np.diff(layout.offsets)
+        self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
+        self._max_cells = layout.max_bins << objective.cell_format.class_bits
+        # A tree has up to twice as many nodes as leaves, and examined leaves have unused children.
+        n_leaves = min(parameters.max_leaf_nodes, n_rows / parameters.min_samples_leaf)
+        node_bytes = _NODE_BYTES + 8 * (len(prior) + layout.max_words)
+        tree_bytes = max(_TREE_ROW_BYTES * n_rows, min(4 * n_leaves, n_rows) * node_bytes)
+        tree_cells = n_features * min(n_rows, n_leaves * self._max_cells)
+        self._batch_size = max(int(min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)), 1)
+
+    def start(self) -> EnsembleState:
+        trees, baseline = self._initial.trees, self._objective.baseline
+        return EnsembleState(
+            trees=trees, baseline=baseline, sums=np.empty(0), curve=np.empty(0), n_iter=len(trees)
+        )
+
+    def _get_objective(self, state: EnsembleState) -> ForestObjective:
+        n_trees = min(self._batch_size, self._max_iter - len(state.trees))
+        return self._objective._replace(n_trees=n_trees)
+
+    def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
+        nodes, pending = grower.table.nodes, grower.pending
+        n_features = np.maximum(nodes["n_features"][pending], self._n_features)
+        nodes["n_features"][pending] = n_features
+        n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._max_cells)
+        n_built = max(
+            int(np.searchsorted(_CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)), 1
+        )
+        paths = nodes["path"][pending].view(np.int64)
+        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])[:n_built]
+        return BuildSparseHistograms(start, grower.splits, grower.n_known, request)
+
+    def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
+        if isinstance(result, OutOfBagSums):
+            return self._start_trees(state, result)
+        grower = self._grower
+        assert grower is not None
+        examined = grower.pending[: len(result.starts) - 1]
+        self._find_best_splits(grower, examined, result)
+        smaller = grower.split(len(examined))
+        # An examined node can still be split only if it has to draw more features.
+        candidates = np.concatenate([examined, np.column_stack([smaller, smaller ^ 1]).ravel()])
+        new = candidates[grower.table.nodes["can_split"][candidates]]
+        grower.pending = np.concatenate([grower.pending, new])
+        if len(grower.pending):
+            return state if state.is_between else replace(state, is_between=True)
+        return self._add_batch(state, *grower.finish(np.zeros(grower.n_trees, np.int64)))
+
+    def _start_trees(self, state: EnsembleState, sums: OutOfBagSums) -> EnsembleState:
+        """Record the out-of-bag loss after the latest trees, and start the next batch."""
+        n_iter = len(state.trees)
+        if n_iter == len(self._initial.trees):
+            self.initial_sums = sums
+        if n_trees := self._get_objective(state).n_trees:
+            self._grower = self._make_grower(state.trees, n_trees, 0.0, len(self._prior), math.inf)
+            self._grower.table.values[:n_trees] = self._prior
+        return replace(
+            state,
+            sums=np.array(astuple(sums), np.float64),
+            value=sums.mean_loss,
+            n_iter=n_iter,
+            reason=check_convergence(n_iter=n_iter, max_iter=self._max_iter),
+            is_between=n_iter == state.n_iter,
+        )
+
+    def _find_best_splits(
+        self, grower: TreeGrower, examined: NDArray[np.int64], histograms: SparseHistograms
+    ) -> None:
+        first_child, starts = grower.reserve(2 * len(examined)), histograms.starts
+        firsts = np.searchsorted(starts[:-1], np.arange(0, starts[-1] + 1, _TASK_CELLS))
+        edges = [*dict.fromkeys([*firsts.tolist(), len(examined)])]
+
+        def search(task: int) -> None:
+            first, stop = edges[task : task + 2]
+            find_purest_splits(
+                histograms.cells,
+                starts[first : stop + 1],
+                examined[first:stop],
+                first_child + 2 * first,
+                grower.table,
+                self._features,
+                self._feature_of_bin,
+                self._objective.cell_format,
+                self._objective.settings,
+            )
+
+        self._helpers.run(search, range(len(edges) - 1))
+
+    def describe_difference(self, state: EnsembleState, result: OutOfBagSums) -> str:
+        if np.array_equal(result.mean_loss, state.value, equal_nan=True):
+            return ""
+        return f"the loss of its trees is {state.value!r} there and {result.mean_loss!r} here"

@@ -1,0 +1,232 @@
+"""Early stopping for gradient boosting: the scores after each iteration, and which one was best.
+
+A *curve* has one row for the baseline and one for each iteration. Its columns are the mean loss on
+the training set and on the validation set, followed by the score on each. Higher scores are better,
+and NaN stands for a value that is not available.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any, Self
+
+import numpy as np
+import sklearn.metrics
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
+
+from dask_dml._compat.sklearn import get_metric, with_metric
+from dask_dml._loss.losses import Loss
+from dask_dml._matrix.sampling import is_sampled
+from dask_dml._utils.typing import Array
+from dask_dml.ensemble._block_state import BlockSamples
+from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
+from dask_dml.ensemble._predictor import Trees
+from dask_dml.metrics._plan import ScoredSamples, concatenate_samples
+from dask_dml.metrics._reductions import Metric, SinglePass
+from dask_dml.metrics._scorer import is_standard_scorer
+
+# As in scikit-learn, the training set is scored on a subsample of about this many samples.
+_SCORED_TRAINING_ROWS, _SUBSAMPLE_SEED = 10_000, 7
+SCORES = slice(2, 4)  # the columns of a curve that hold the scores
+
+logger = logging.getLogger(__name__)
+
+
+class _PrintUnlessConfigured(logging.Handler):
+    """Writes records to stderr if the application has not configured logging."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if logging.lastResort and not (logger.parent and logger.parent.hasHandlers()):
+            logging.lastResort.handle(record)
+
+
+# This logger is used only with `verbose`, so its records are always wanted.
+logger.setLevel(logging.INFO)
+logger.addHandler(_PrintUnlessConfigured())
+
+
+def select_scored_rows(samples: BlockSamples) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    """Return the indices of the samples for the training score and for the validation score."""
+    fraction = _SCORED_TRAINING_ROWS / samples.n_total
+    is_drawn = is_sampled(samples.first, len(samples.target), fraction, _SUBSAMPLE_SEED)
+    return np.flatnonzero(is_drawn & samples.is_training), np.flatnonzero(samples.is_validation)
+
+
+class _RawRegressor(RegressorMixin, BaseEstimator):
+    """Stands in for the model when a scorer is called, and takes raw predictions for features."""
+
+    def __init__(self, loss: Loss) -> None:
+        self.loss = loss
+
+    def predict(self, raw_predictions: Array) -> Array:
+        return self.loss.inverse_link(raw_predictions)
+
+
+class _RawClassifier(ClassifierMixin, BaseEstimator):
+    """Like `_RawRegressor`, for a classifier."""
+
+    def __init__(self, loss: Loss, classes: NDArray[Any]) -> None:
+        self.loss, self.classes, self.classes_ = loss, classes, classes
+
+    def decision_function(self, raw_predictions: Array) -> Array:
+        return raw_predictions[:, 0] if raw_predictions.shape[1] == 1 else raw_predictions
+
+    def predict_proba(self, raw_predictions: Array) -> Array:
+        return self.loss.inverse_link(raw_predictions)
+
+    def predict(self, raw_predictions: Array) -> NDArray[Any]:
+        return np.asarray(self.classes_[self.predict_proba(raw_predictions).argmax(axis=1)])
+
+
+@dataclass(frozen=True)
+class BlockScorer:
+    """Evaluates a scorer from `make_scorer` on the raw predictions that the blocks keep.
+
+    If ``reduction`` is None, the metric needs all rows, and the blocks return them.
+    """
+
+    scorer: Any
+    model: _RawRegressor | _RawClassifier
+    reduction: SinglePass | None
+    sign: float
+
+    @classmethod
+    def create(cls, scorer: Any, loss: Loss, classes: NDArray[Any] | None) -> Self:
+        """Try the scorer on a few made-up samples, which raises if it does not suit the model."""
+        if classes is None:
+            model: _RawRegressor | _RawClassifier = _RawRegressor(loss)
+            y, raw_predictions = np.array([0.5, 1.5, 2.5]), np.array([[0.6], [1.4], [2.1]])
+        else:
+            model, y = _RawClassifier(loss, classes), classes
+            raw_predictions = np.eye(len(classes))[:, -loss.n_outputs :] - 0.5
+        examples, options, sign = _capture_arguments(scorer, model, raw_predictions, y)
+        function: Any = get_metric(scorer)
+        if not is_standard_scorer(scorer):
+            return cls(scorer, model, None, sign)
+        function = getattr(sklearn.metrics, function.__name__, function)  # Ours wrap these.
+        metric = Metric(function, [*inspect.signature(function).parameters][:2], options)
+        return cls(scorer, model, SinglePass.of(metric, examples), sign)
+
+    def summarise(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
+        """Summarise a block's training and validation samples. Add these by `add_summaries`."""
+        summaries: dict[int, Any] = {}
+        for part, indices in enumerate(select_scored_rows(samples)):
+            if not len(indices):
+                continue
+            y, raw = samples.target[indices], raw_predictions[:, indices].T
+            y = self.model.classes_[y] if isinstance(self.model, _RawClassifier) else y
+            weight = None if samples.weight is None else samples.weight[indices]
+            if self.reduction is None:
+                summaries[part] = [ScoredSamples(y, raw, weight)]
+            else:
+                rows = _capture_arguments(self.scorer, self.model, raw, y)[0]
+                summaries[part] = self.reduction.summarise(rows._replace(sample_weight=weight))
+        return summaries
+
+    def finish(self, summary: Any) -> float:
+        """Return the score for the total of one of the two kinds of summary."""
+        if summary is None:
+            return math.nan
+        if self.reduction is not None:
+            return self.sign * self.reduction.finish(summary)
+        rows = concatenate_samples(*summary)
+        assert rows is not None
+        weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        return float(self.scorer(self.model, rows.scores, rows.y, **weights))
+
+
+def _capture_arguments(
+    scorer: Any, model: Any, raw_predictions: Array, y: NDArray[Any]
+) -> tuple[ScoredSamples, dict[str, Any], float]:
+    """Return the data and the options that a scorer passes to its metric, and the metric's sign."""
+    captured = []
+
+    @wraps(get_metric(scorer))  # type: ignore[arg-type]
+    def capture(y_true: Any, y_pred: Any, **options: Any) -> float:
+        captured.append((ScoredSamples(y_true, y_pred), options))
+        return 1.0
+
+    sign = with_metric(scorer, capture)(model, raw_predictions, y)
+    return *captured[0], float(sign)
+
+
+@dataclass(frozen=True)
+class EarlyStopping:
+    """Builds the curve of a fit, and decides when to stop and how many iterations to keep."""
+
+    patience: int  # iterations without improvement before stopping; 0 disables early stopping
+    tol: float
+    # The rows of the curve for the iterations of an earlier fit, if this one is a warm start. They
+    # may belong to other data, so they take no part in the decisions.
+    initial_curve: Array
+    has_validation_set: bool  # if not, the score of the training set is monitored
+    verbose: int = 0
+    score_name: str = ""  # empty if the score is the negative loss
+    block_scorer: BlockScorer | None = None
+    # For a scorer that needs the model itself, a function of its trees and baseline that returns
+    # the two scores.
+    score_model: Callable[[Trees, Array], tuple[float, ...]] | None = None
+
+    def evaluate(self, losses: Array, summaries: Any, trees: Trees, baseline: Array) -> Array:
+        """Return the next row of the curve. ``summaries`` is the total of `BlockScorer`'s."""
+        scores: Any = -losses
+        if self.block_scorer is not None:
+            scores = [self.block_scorer.finish(summaries.get(n)) for n in (TRAINING, VALIDATION)]
+        elif self.score_model is not None:
+            scores = self.score_model(trees, baseline)
+        return np.concatenate([losses, scores])
+
+    def _get_monitored(self, curve: Array) -> Array:
+        """Return the scores that count, from the start of this fit; NaN is the worst score."""
+        part = VALIDATION if self.has_validation_set else TRAINING
+        scores = curve[len(self.initial_curve) :, SCORES][:, part]
+        return np.asarray(np.where(np.isnan(scores), -np.inf, scores))
+
+    def measure_progress(self, curve: Array) -> float:
+        """Return by how much the last ``patience`` iterations improved on the score before them."""
+        if not 0 < self.patience < len(curve) - len(self.initial_curve):
+            return math.inf
+        before, *recent = self._get_monitored(curve)[-self.patience - 1 :].tolist()
+        return float(max(recent) - before)
+
+    def find_best_iteration(self, curve: Array) -> int:
+        """Return the number of iterations to keep, which is at least one."""
+        n_initial, scores = len(self.initial_curve), self._get_monitored(curve)
+        first = 0 if n_initial else 1
+        if not self.patience or np.isneginf(scores[first:]).all():
+            return len(curve) - 1
+        return n_initial + first + int(scores[first:].argmax())
+
+    def describe_problem(self, curve: Array) -> str:
+        """Say why the scores could not guide early stopping, or return "" if they could."""
+        scores = self._get_monitored(curve)
+        if self.patience and np.isneginf(scores).all():
+            return (
+                "is NaN in every iteration, so all trees are kept: check the scorer, and that the "
+                "validation set has samples of each class"
+            )
+        if 0 < self.patience < len(scores) and self.score_name and (scores == scores[0]).all():
+            return (
+                f"stayed at {scores[0]:.4g} for {len(scores) - 1} iterations, so the fit stopped "
+                "at its start: raise n_iter_no_change, or use scoring='loss'"
+            )
+        return ""
+
+    def log(self, curve: Array, max_iter: int) -> None:
+        """Log the last row of the curve, if it is due."""
+        n_iter = len(curve) - 1
+        if self.verbose <= 0 or n_iter % self.verbose:
+            return
+        measures = ["loss", self.score_name] if self.score_name else ["loss"]
+        names = [f"{part} {name}" for name in measures for part in ("training", "validation")]
+        pairs = zip(names, curve[-1].tolist(), strict=False)
+        values = [f"{name} {value:.6g}" for name, value in pairs if not math.isnan(value)]
+        logger.info(
+            "[%d/%d] %s", n_iter, max_iter, ", ".join(values) or "a custom loss has no value"
+        )

@@ -1,0 +1,269 @@
+"""The table of nodes of the trees that are being grown, and kernels that decide which to split.
+
+The first rows of the table are the roots. All other nodes come in pairs of siblings, with the left
+one at an even index. A node's children are added when its best split is found, but that split is
+made only if `split_best_nodes` selects it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from typing import Any, NamedTuple
+
+import numpy as np
+from numba import types
+from numpy.typing import NDArray
+
+from dask_dml._matrix.kernels.jit import (
+    borrowing,
+    inlined,
+    jitable,
+    lazy_jit,
+    read_only,
+    record,
+    record_dtype,
+    writable,
+)
+from dask_dml._utils.typing import Array
+
+# A split whose gain is below the smallest gain expected in the finished tree will probably be
+# discarded. Such splits are postponed if at least this fraction of the candidate splits reach the
+# expected gain.
+_TYPICAL_GAIN_FRACTION = 0.25
+ALL_BITS = np.uint64(2**64 - 1)
+# The columns of a table of splits: the node that is split, its left child, and the feature.
+SPLIT_NODE, SPLIT_CHILD, SPLIT_COLUMN = range(3)
+
+
+class Node(NamedTuple):
+    """The fields of a node. Its value and the bitset of its split are in separate arrays."""
+
+    tree: int
+    parent: int
+    depth: int
+    # A hash of the tree's seed and of the turns from the root to this node. Unlike the node's
+    # index, it does not depend on the order in which nodes are split.
+    path: np.uint64
+    n_samples: float
+    lower: float  # bounds on the values of the node and of those below it
+    upper: float
+    gain: float  # gain of the node's best split; 0 if it has none, or none is known yet
+    column: int  # the feature of that split
+    children: int  # index of the left child
+    pool_slot: int  # for boosting, where the node's histogram is stored
+    n_features: int  # for forests, how many features the node draws
+    selection: int  # the number of the latest selection of best splits that included this node
+    can_split: bool
+    is_split: bool
+
+
+NODE = record_dtype(Node)
+
+
+class NodeTable(NamedTuple):
+    """The m nodes of a batch of trees."""
+
+    nodes: NDArray[Any]  # of dtype `NODE`, shape (m,)
+    values: Array  # shape (m, values per node)
+    bitsets: NDArray[np.uint64]  # one row per node; bit b is set if its best split sends bin b left
+
+
+NODE_TABLE = record(
+    NodeTable, nodes=writable(1, NODE), values=writable(2), bitsets=writable(2, types.uint64)
+)
+
+
+class GrowthLimits(NamedTuple):
+    """When to stop splitting. Infinity stands for no limit."""
+
+    max_splits: float
+    max_depth: float
+    min_samples_split: float
+    typical_gain: float  # the smallest gain expected in a finished tree
+    # Once enough splits are selected to reach `max_splits`, a tree is finished when at most this
+    # fraction of them are still to be made. Those are then made, and their children become leaves.
+    final_fraction: float
+
+
+@inlined
+def mix_bits(bits: np.uint64) -> Any:
+    """Hash 64 bits, with the output function of splitmix64."""
+    bits *= np.uint64(0x9E3779B97F4A7C15)
+    bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    bits = (bits ^ (bits >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return bits ^ (bits >> np.uint64(31))
+
+
+@borrowing
+def send_left_up_to(bitset: NDArray[np.uint64], last: int, is_missing_left: bool) -> None:
+    """Fill the bitset of a numeric split, which sends the bins from 1 to ``last`` to the left."""
+    for word in range(len(bitset)):
+        bitset[word] = ALL_BITS if word < last >> 6 else np.uint64(0)
+    bitset[last >> 6] = ALL_BITS >> np.uint64(63 - (last & 63))
+    bitset[0] -= np.uint64(0 if is_missing_left else 1)
+
+
+@borrowing
+def flip_bit(bitset: NDArray[np.uint64], index: int) -> None:
+    """Invert one bit of a bitset."""
+    bitset[index >> 6] ^= np.uint64(1) << np.uint64(index & 63)
+
+
+@jitable
+def bound_children(nodes: NDArray[Any], values: Array, parent: int, monotonic_cst: int) -> None:
+    """Clip the children's values to a node's bounds, and apply its monotonic constraint.
+
+    Each child also gets its own bounds, so that the leaves below it respect the constraint too.
+    """
+    left, lower, upper = nodes[parent]["children"], nodes[parent]["lower"], nodes[parent]["upper"]
+    for child in range(left, left + 2):
+        nodes[child]["lower"], nodes[child]["upper"] = lower, upper
+        values[child, 0] = min(max(values[child, 0], lower), upper)
+    if monotonic_cst != 0:
+        middle = 0.5 * (values[left, 0] + values[left + 1, 0])
+        below = left if monotonic_cst > 0 else left + 1
+        nodes[below]["upper"] = nodes[below ^ 1]["lower"] = middle
+        values[below, 0] = min(values[below, 0], middle)
+        values[below ^ 1, 0] = max(values[below ^ 1, 0], middle)
+
+
+@inlined
+def _select_splits(
+    nodes: NDArray[Any], root: int, max_splits: float, selected: NDArray[np.int64]
+) -> int:
+    """List the nodes that best-first growth splits, as far as their gains are known.
+
+    They are written to the start of ``selected``, and their number is returned.
+    """
+    # As long as the limit is not exceeded, all candidates are selected, in whichever order.
+    selected[0], at, n_selected = root, 0, int(nodes[root].gain > 0.0)
+    while at < n_selected <= max_splits:
+        node, at = nodes[selected[at]], at + 1
+        for child in range(node.children, node.children + 2 * node.is_split):
+            selected[n_selected] = child
+            n_selected += nodes[child].gain > 0.0
+    if n_selected <= max_splits:
+        return n_selected
+    heap, n_selected = [(-nodes[root].gain, nodes[root].path, root)], 0
+    while n_selected < max_splits:
+        node_id = selected[n_selected] = heapq.heappop(heap)[2]
+        node, n_selected = nodes[node_id], n_selected + 1
+        for child in range(node.children, node.children + 2 * node.is_split):
+            if nodes[child].gain > 0.0:
+                heapq.heappush(heap, (-nodes[child].gain, nodes[child].path, child))
+    return n_selected
+
+
+@lazy_jit(
+    NODE_TABLE,
+    read_only(1, np.int64),
+    read_only(1, np.int64),
+    record(GrowthLimits),
+    writable(1, types.int64),
+    writable(2, types.int32),
+    writable(2, types.uint64),
+    writable(1, types.int64),
+    writable(1, types.int64),
+)
+def split_best_nodes(
+    table: NodeTable,
+    examined: NDArray[np.int64],
+    monotonic_cst: NDArray[np.int64],
+    limits: GrowthLimits,
+    selections: NDArray[np.int64],
+    splits: NDArray[np.int32],
+    split_bitsets: NDArray[np.uint64],
+    pending: NDArray[np.int64],
+    counts: NDArray[np.int64],
+) -> None:
+    """Make the next splits in each tree that has a node among the newly ``examined`` ones.
+
+    A tree keeps only the splits that best-first growth would make. A new child has no gain until it
+    is examined, so a split may later be displaced by a better one. We therefore postpone splits
+    whose gain is low, as long as there are enough others.
+
+    - ``selections``: the number of each tree's latest selection; see `Node`.
+    - ``splits``, ``split_bitsets``: the new splits are appended to these.
+    - ``pending``: receives the smaller child of each new split whose children should be examined.
+    - ``counts``: the lengths of ``splits`` and ``pending``, which are updated.
+    """
+    nodes, values, bitsets = table.nodes, table.values, table.bitsets
+    is_active, new = np.zeros(len(selections), np.uint8), np.empty(len(nodes), np.int64)
+    for node_id in examined:
+        is_active[nodes[node_id].tree] = 1
+    for root in range(len(selections)):
+        n_pending, is_finished = counts[1], is_active[root] == 0
+        while counts[1] == n_pending and not is_finished:
+            selections[root] += 1
+            n_selected, n_new, n_likely = _select_splits(nodes, root, limits.max_splits, new), 0, 0
+            for node_id in new[:n_selected]:
+                node = nodes[node_id]
+                node.selection, new[n_new] = selections[root], node_id
+                n_new += not node.is_split
+                n_likely += not node.is_split and node.gain >= limits.typical_gain
+            is_full = n_selected >= limits.max_splits
+            is_finished = n_new <= (limits.final_fraction * n_selected if is_full else 0.0)
+            can_postpone = not is_finished and n_likely >= _TYPICAL_GAIN_FRACTION * n_new
+            for node_id in new[:n_new]:
+                node = nodes[node_id]
+                if can_postpone and node.gain < limits.typical_gain:
+                    continue
+                left, number, node.is_split = node.children, counts[0], True
+                splits[number, SPLIT_NODE], splits[number, SPLIT_CHILD] = node_id, left
+                splits[number, SPLIT_COLUMN], counts[0] = node.column, number + 1
+                for word in range(bitsets.shape[1]):
+                    split_bitsets[number, word] = bitsets[node_id, word]
+                bound_children(nodes, values, node_id, monotonic_cst[node.column])
+                for side in range(2):
+                    below = nodes[left + side]
+                    below.tree, below.parent, below.depth = root, node_id, node.depth + 1
+                    below.path = mix_bits(node.path + np.uint64(1 + side))
+                    below.can_split &= below.depth < limits.max_depth
+                    below.can_split &= below.n_samples >= limits.min_samples_split
+                if not is_finished and (nodes[left].can_split or nodes[left + 1].can_split):
+                    pending[counts[1]] = left + (nodes[left].n_samples > nodes[left + 1].n_samples)
+                    counts[1] += 1
+
+
+@lazy_jit(
+    NODE_TABLE,
+    read_only(1, np.int64),
+    read_only(1, np.int64),
+    writable(1, types.int64),
+    writable(2, types.int64),
+    writable(1, types.uint64),
+    writable(1, types.int64),
+)
+def flatten_trees(
+    table: NodeTable,
+    selections: NDArray[np.int64],
+    n_words: NDArray[np.int64],
+    roots: NDArray[np.int64],
+    flat: NDArray[np.int64],
+    words: NDArray[np.uint64],
+    counts: NDArray[np.int64],
+) -> None:
+    """Lay out the selected splits of each tree in breadth-first order, as in `Trees`.
+
+    ``n_words`` is the length of each feature's bitsets. The four rows of ``flat`` receive each
+    node's index in the table, and its entries in ``columns``, ``children`` and ``rules``.
+    ``counts`` receives the numbers of nodes and of words.
+    """
+    nodes, bitsets, n_flat, n_used = table.nodes, table.bitsets, 0, 0
+    for tree in range(len(roots)):
+        at, dummy = n_flat, n_used
+        roots[tree], flat[0, at], n_flat = at, tree, n_flat + 1
+        for _ in range(n_words[0]):
+            words[n_used], n_used = ALL_BITS, n_used + 1
+        while at < n_flat:
+            node_id = flat[0, at]
+            node = nodes[node_id]
+            flat[1, at], flat[2, at], flat[3, at] = 0, at, dummy
+            if node.is_split and node.selection == selections[tree]:
+                flat[1, at], flat[2, at], flat[3, at] = node.column, n_flat, n_used
+                flat[0, n_flat], flat[0, n_flat + 1] = node.children, node.children + 1
+                n_flat += 2
+                for word in range(n_words[node.column]):
+                    words[n_used], n_used = bitsets[node_id, word], n_used + 1
+            at += 1
+    counts[0], counts[1] = n_flat, n_used

@@ -1,0 +1,115 @@
+"""What the training loops of all tree ensembles share.
+
+Trees are grown in batches, and each request to the workers builds the histograms of many nodes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.query import Executor, Query, Step
+from dask_dml._engine.solver import Solver, State
+from dask_dml._matrix.sampling import rank_rows
+from dask_dml._utils.serialization import Encoded, decode
+from dask_dml._utils.threads import HelperThreads
+from dask_dml._utils.typing import Array
+from dask_dml.ensemble._block_state import InitBlockState, Objective, StartTrees
+from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
+from dask_dml.ensemble._predictor import Ensemble, Trees
+
+# One request to the workers builds at most this many bytes of histograms, unless one node has more.
+MAX_HISTOGRAM_BYTES = 2**28
+# The smallest split gain typically shrinks by this factor from one tree to the next.
+_GAIN_DECAY = 0.92
+
+
+class TrainingSetup(NamedTuple):
+    """What an estimator needs in order to create its solver."""
+
+    summary: DataSummary
+    initial: Ensemble  # the bins and, for a warm start, the trees and baseline of the previous fit
+    seed: int
+    helpers: HelperThreads  # threads that search for splits
+    executor: Executor
+
+
+@dataclass(frozen=True, kw_only=True)
+class EnsembleState(State):
+    """State of an `EnsembleSolver` between two batches of trees."""
+
+    trees: Trees
+    baseline: Array  # raw prediction before the first tree, shape (K,)
+    # Sums over the samples that the blocks last returned. They reveal a checkpoint of other data.
+    sums: Array
+    curve: Array  # for boosting, see `_early_stopping`; empty for a forest
+
+
+class EnsembleSolver(Solver[EnsembleState]):
+    """Base class for solvers that grow an ensemble of ``max_iter`` iterations, batch by batch.
+
+    A round of the fit is a whole batch, so checkpoints never fall inside one. The trees that are
+    being grown are therefore kept here, and are no part of the state.
+    """
+
+    uses_blas = False
+
+    def __init__(
+        self,
+        setup: TrainingSetup,
+        parameters: TreeParameters,
+        init_step: InitBlockState,
+        max_iter: int,
+    ) -> None:
+        self.init_step, self._parameters, self._max_iter = init_step, parameters, max_iter
+        self._initial, self._seed, self._helpers = setup.initial, setup.seed, setup.helpers
+        self._features = parameters.features
+        self._grower: TreeGrower | None = None
+        # The query that started the current batch, which a block repeats if it has lost its state.
+        self._start: StartTrees | None = None
+        # The most recently finished trees, whose leaf values the blocks add to their predictions.
+        self._last: GrownTrees | None = None
+
+    def restore(self, stored: Encoded) -> EnsembleState:
+        classes = {cls.__name__: cls for cls in (EnsembleState, Trees)}
+        state: EnsembleState = decode(stored, classes.__getitem__)
+        expected = self.start()
+        if state.baseline.shape != expected.baseline.shape:
+            raise ValueError(f"the baseline has shape {state.baseline.shape}")
+        state.trees.check(self._parameters.layout, len(state.baseline))
+        return state
+
+    def steps(self, state: EnsembleState) -> list[Step]:
+        return [self.init_step]
+
+    def recall(self, state: EnsembleState) -> StartTrees:
+        return StartTrees(self._get_objective(state), len(state.trees), state.trees, self._last)
+
+    def ask(self, state: EnsembleState) -> Query[Any]:
+        if self._grower is None or self._start is None:
+            self._start = self.recall(state)
+            return self._start
+        return self._ask_for_histograms(self._start, self._grower)
+
+    def _get_objective(self, state: EnsembleState) -> Objective:
+        """Return what the blocks need to know about the next batch of trees."""
+        raise NotImplementedError
+
+    def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
+        raise NotImplementedError
+
+    def _make_grower(
+        self, trees: Trees, n_trees: int, final_fraction: float, n_values: int, max_value: float
+    ) -> TreeGrower:
+        """Create the grower of the ``n_trees`` trees that follow ``trees``; see `TreeGrower`."""
+        limits = self._parameters.get_limits(_GAIN_DECAY * trees.last_min_gain, final_fraction)
+        paths = rank_rows(np.arange(len(trees), len(trees) + n_trees), self._seed)
+        return TreeGrower(self._parameters, limits, paths, n_values, max_value)
+
+    def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
+        """Add finished trees. The next query tells the blocks about them, and ends the round."""
+        self._grower, self._last = None, grown
+        return replace(state, trees=state.trees + trees, is_between=True)

@@ -1,0 +1,324 @@
+"""Drift between two tables or datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pandas as pd
+
+from dask_dml._data.block_statistics import (
+    Columns,
+)
+from dask_dml._data.dtypes import plain_name
+from dask_dml._data.io.file_schema import shorten_list
+from dask_dml._matrix.statistics import (
+    Quantiles,
+    indicator_statistics,
+)
+from dask_dml._utils.display import Printed
+from dask_dml.errors import DataError
+from dask_dml.inspection._column_plots import plot_columns
+from dask_dml.inspection._effects import (
+    COHEN,
+    SEVERITIES,
+    STABILITY,
+    Effect,
+    mean_difference,
+    proportion_difference,
+    stability_index,
+)
+from dask_dml.inspection._profile import Profile, profile
+from dask_dml.inspection._raw_columns import RawColumn
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+# The stability index of categories has a bin for at most this many, and one for all the others.
+# Each must be expected in this many rows of the smaller table, or its chi-squared test would fail.
+_MAX_BINS, _MIN_BIN_ROWS = 50, 5
+_TYPE_CHANGED = "type changed"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Drift(Printed):
+    """The differences between an old and a new dataset, as returned by `compare`.
+
+    Attributes
+    ----------
+    old, new : str
+        Locations of the data.
+    columns : DataFrame
+        One row per column of the data, largest drift first. Columns that cannot be compared come
+        first, marked "only in old", "only in new" or "type changed". The statistics are:
+
+        - ``mean_difference``: new mean minus old mean, divided by the square root of the average of
+          the two variances.
+        - ``variance_ratio``: new variance divided by old variance.
+        - ``missing_change``: new minus old fraction of missing values.
+        - ``missing_effect``: Cohen's h of those two fractions.
+        - ``stability_index``, ``verdict``: see Notes.
+    target : DataFrame or None
+        For class labels, one row per class with its ``old`` and ``new`` proportion, ``effect``
+        (Cohen's h) and ``verdict``. For a numeric target, one row with the same statistics as
+        `columns`. None if either dataset has no target, or if only one target is numeric.
+
+    Notes
+    -----
+    A column's verdict is the most severe rating of these three statistics:
+
+    - ``mean_difference`` and ``missing_effect`` are "small" from an absolute value of 0.2,
+      "moderate" from 0.5 and "large" from 0.8 (Cohen 1988, where "moderate" is called "medium").
+    - ``stability_index``, the population stability index, is "moderate" from 0.1 and "large" from
+      0.25 (Siddiqi 2006).
+
+    A difference that is not significant at the 1 % level after Bonferroni correction is rated
+    "none".
+
+    The stability index compares the fractions of rows in ten bins, whose edges are the deciles of
+    the old data. These fractions are derived from the quantiles in the profiles, and inherit their
+    approximation error. For categories, the bins are the 50 most frequent ones and the rest.
+
+    Times are expected to advance, so their mean counts only if it has moved back. Their stability
+    index is that of the weekdays or of the hours, if both tables span three weeks or one day. For
+    ids and free text, only the missing values are compared.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> old = np.random.default_rng(0).normal(size=(1000, 2))
+    >>> drift = dml.compare(old, old + [0.0, 1.0])
+    >>> round(float(drift.columns.loc["x1", "mean_difference"]), 1)
+    1.0
+    """
+
+    old: str
+    new: str
+    columns: pd.DataFrame
+    target: pd.DataFrame | None
+    _profiles: Mapping[str, Profile] = field(default_factory=dict)
+
+    def drifted(self, at_least: str = "moderate") -> list[str]:
+        """List the columns whose verdict is at least "small", "moderate" or "large".
+
+        A column that has disappeared or changed its type is always listed, and a new column never.
+        A dataset's target is listed as "target".
+        """
+        if at_least not in SEVERITIES[1:]:
+            raise ValueError(f"at_least must be 'small', 'moderate' or 'large', got {at_least!r}")
+        harmless = [*SEVERITIES[: SEVERITIES.tolist().index(at_least)], "only in new"]
+        names: list[str] = self.columns.index[~self.columns["verdict"].isin(harmless)].tolist()
+        is_stable = self.target is None or self.target["verdict"].isin(harmless).all()
+        return names if is_stable else [*names, "target"]
+
+    def plot(self, columns: Sequence[str] | None = None) -> Figure:
+        """Draw the old and the new distribution of some columns.
+
+        By default, these are the nine that have drifted most, or the first three if none has.
+        Numbers are drawn from their 1st to their 99th percentile.
+
+        Raises
+        ------
+        ModuleNotFoundError
+            If matplotlib is not installed.
+        """
+        verdicts = self.columns["verdict"]
+        if columns is None:
+            columns = self.drifted("small")[:9]
+            columns = [name for name in columns if name in verdicts] or [*verdicts.index[:3]]
+        labels = verdicts.replace(
+            {each: f"{each} drift" for each in SEVERITIES} | {"none": "stable"}
+        )
+        return plot_columns(
+            self._profiles, {name: f"{name}: {labels.get(name)}" for name in columns}
+        )
+
+    def _parts(self) -> list[str | pd.DataFrame]:
+        counts = self.columns["verdict"].value_counts()
+        verdicts = ", ".join(f"{n:,} {verdict}" for verdict, n in counts.items())
+        head = f"{self.new} compared with {self.old}, column drift: {verdicts}"
+        target: list[str | pd.DataFrame] = [] if self.target is None else ["target", self.target]
+        return [head, self.columns, *target]
+
+
+def compare(old: Any, new: Any) -> Drift:
+    """Measure how the columns and the target have drifted from old data to new data.
+
+    Parameters
+    ----------
+    old, new : Profile, or anything that `profile` takes
+        These may be raw tables, with categories, times and missing values.
+        Columns are matched by name, in any order.
+
+    Returns
+    -------
+    Drift
+
+    Raises
+    ------
+    DataError
+        If the datasets have no column in common, or one of them cannot be profiled.
+    StoreError
+        If there is no dataset at a given location.
+
+    See Also
+    --------
+    dask_dml.compare_models : Compare models by cross-validation.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> old = np.random.default_rng(0).normal(size=(1000, 2))
+    >>> dml.compare(old, old + [0.0, 1.0]).columns["verdict"].to_dict()
+    {'x1': 'large', 'x0': 'none'}
+    """
+    before, after = (each if isinstance(each, Profile) else profile(each) for each in (old, new))
+    return Drift(
+        before.source,
+        after.source,
+        _column_drift(before, after),
+        _target_drift(before, after),
+        {"old": before, "new": after},
+    )
+
+
+def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
+    old, new = before.features, after.features
+    shared = {*old.names} & {*new.names}
+    common = [name for name in old.names if name in shared]
+    if not common:
+        raise DataError(
+            f"old and new have no column in common: old has {shorten_list(old.names)}, new has "
+            f"{shorten_list(new.names)}"
+        )
+    raw = [(before.get_raw_column(name), after.get_raw_column(name)) for name in common]
+    table = _drift(old.select(common), new.select(common), raw)
+    marked = {name: "only in old" for name in old.names if name not in shared}
+    marked |= {name: "only in new" for name in new.names if name not in shared}
+    for name, pair in zip(common, raw, strict=True):
+        has_changed = len({column.family for column in pair} - {"empty"}) > 1
+        if has_changed and not all(column.has_numbers for column in pair):
+            marked[name] = _TYPE_CHANGED
+    if not marked:
+        return table
+    first = pd.DataFrame({"verdict": marked.values()}, index=pd.Index(marked, dtype=object))
+    others = table.drop([*marked], errors="ignore")
+    return pd.concat([first, others])[table.columns].rename_axis("column")
+
+
+def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
+    if old.response is not None and new.response is not None:
+        # The two targets are compared even if their names differ.
+        return _drift(old.response, new.response)
+    if old.class_counts is None or new.class_counts is None:
+        return None
+    pair = [old.class_counts.sum(), new.class_counts.sum()]
+    counts = pd.concat(pair, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
+    proportions = [
+        indicator_statistics(k.to_numpy(), np.full(len(k), k.sum())) for _, k in counts.items()
+    ]
+    effect = proportion_difference(*proportions)
+    table = pd.DataFrame(
+        {
+            "old": proportions[0].mean,
+            "new": proportions[1].mean,
+            "effect": effect.size,
+            "verdict": SEVERITIES[effect.severities(COHEN, len(counts))],
+        },
+        index=counts.index.rename("class"),
+    )
+    return table.sort_values("effect", key=np.abs, ascending=False)
+
+
+def _drift(
+    old: Columns, new: Columns, raw: Sequence[tuple[RawColumn, RawColumn]] = ()
+) -> pd.DataFrame:
+    """Return the `Drift.columns` table for two datasets that have the same columns."""
+    before, after = old.statistics, new.statistics
+    missing_before, missing_after = before.missingness, after.missingness
+    mean = mean_difference(before, after)
+    missing = proportion_difference(missing_before, missing_after)
+    index = _measure_stability(old.quantiles, new.quantiles)
+    for j, (one, other) in enumerate(raw):
+        # A small table's ids count as numbers, because they cannot be told apart with certainty.
+        are_ids = "id" in (one.kind, other.kind) and one.is_id_like and other.is_id_like
+        if are_ids or not one.family == other.family == "number":
+            mean.size[j], mean.p_value[j] = _compare_times(one, other)
+            counts = np.array([before.count[j], after.count[j]])
+            index.size[j], index.p_value[j] = _compare_frequencies(one, other, counts)
+    n_comparisons = 3 * len(old.names)
+    severity = np.max(
+        [
+            effect.severities(thresholds, n_comparisons)
+            for effect, thresholds in ((mean, COHEN), (missing, COHEN), (index, STABILITY))
+        ],
+        axis=0,
+    )
+    with np.errstate(divide="ignore", invalid="ignore"):
+        ratio = after.sample_variance / before.sample_variance
+    table = pd.DataFrame(
+        {
+            "mean_difference": mean.size,
+            "variance_ratio": ratio,
+            "missing_change": missing_after.mean - missing_before.mean,
+            "missing_effect": missing.size,
+            "stability_index": index.size,
+            "verdict": SEVERITIES[severity],
+        },
+        index=pd.Index(old.names, name="column"),
+    )
+    sizes = np.abs(np.nan_to_num([mean.size, missing.size, index.size], nan=0.0)).max(axis=0)
+    return table.iloc[np.lexsort((-sizes, -severity))]
+
+
+def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
+    """Return the mean difference and its p-value, if these are times that have moved back."""
+    if not old.kind == new.kind == "time" or new.days.mean >= old.days.mean:
+        return np.nan, 1.0
+    size, p_value = mean_difference(old.days, new.days)
+    return float(size), float(p_value)
+
+
+def _compare_frequencies(old: RawColumn, new: RawColumn, n_values: Any) -> tuple[float, float]:
+    """Return the stability index of categories, weekdays or hours, and its p-value."""
+    if old.kind == new.kind == "time":
+        before, after = old.count_cycles([new]), new.count_cycles([old])
+        pairs: list[Any] = [
+            (before[c].to_numpy(float), after[c].to_numpy(float)) for c in before if c in after
+        ]
+        return max((stability_index(*pair) for pair in pairs), default=(np.nan, 1.0))
+    if "category" not in (old.kind, new.kind) or old.counts.empty or new.counts.empty:
+        return np.nan, 1.0
+    # As in `TableVectorizer`, spaces and leading zeros do not make another category.
+    both = [each.counts.groupby(plain_name).sum() for each in (old, new)]
+    counts = pd.concat(both, axis=1, sort=True).fillna(0.0)
+    shares = counts.sum(axis=1) / sum(n_values)
+    # A category that occurs only in the smaller table gets a bin if it is frequent there.
+    is_frequent = (shares * min(n_values) >= _MIN_BIN_ROWS) | (
+        counts.iloc[:, int(np.argmin(n_values))] >= 2 * _MIN_BIN_ROWS
+    )
+    largest = (counts / n_values).sum(axis=1)[is_frequent].nlargest(_MAX_BINS).index
+    bins = counts.loc[largest].to_numpy()
+    rest = n_values - bins.sum(axis=0)
+    return stability_index(*(np.vstack([bins, rest]) if rest.any() else bins).T)
+
+
+def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
+    """Return each column's population stability index, binned by the deciles of the old data."""
+    # Without rounding, a value that lies on an edge could change its bin with its dtype.
+    with np.errstate(over="ignore"):
+        old, new = (each._replace(values=each.values.astype(np.float32)) for each in (old, new))
+    indices = []
+    for j, deciles in enumerate(old.values[20:-1:20].T):
+        edges = np.append(np.unique(deciles), np.inf)
+        bins = [
+            np.diff(np.searchsorted(each.values[1:, j], edges, side="right"), prepend=0)
+            * (each.n_values[j] / (len(each.values) - 1))
+            for each in (old, new)
+        ]
+        indices.append(stability_index(*bins))
+    return Effect(*np.transpose(indices))

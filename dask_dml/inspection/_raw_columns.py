@@ -1,0 +1,131 @@
+"""The columns of a raw table, for profiles: which kind each is, and its categories or times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal
+
+import numpy as np
+import pandas as pd
+
+from dask_dml._data.columns.dates import as_days
+from dask_dml._data.columns.encoders import WEEKDAYS, NumberEncoder, TimeEncoder
+from dask_dml._data.columns.parse_text import ISO, guess_number_format
+from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
+from dask_dml._data.columns.summaries import TableSummary, summarise_table
+from dask_dml._data.conversion import column_names, is_frame
+from dask_dml._data.dask_frames import is_dask_frame, map_partitions
+from dask_dml._data.dtypes import ANY_FORM, plain_column, read_floats, read_times
+from dask_dml._matrix.statistics import ColumnStatistics
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError
+
+# We let `TableVectorizer`'s rules decide the kinds. These options hide as few columns as they can.
+_OPTIONS = EncoderOptions(min_frequency=2, max_categories=1_000, text="drop", for_trees=True)
+# Times must span this many days before their distribution over a cycle says anything.
+_CYCLE_DAYS = {"weekday": 21.0, "hour": 0.9}
+
+
+@dataclass(frozen=True, eq=False)
+class RawColumn:
+    """What a profile knows of a column besides the statistics of its numbers.
+
+    An "id" is a sequential identifier, and "text" has hardly any repeated values.
+    """
+
+    kind: Literal["number", "id", "category", "text", "time", "empty"]
+    form: Any = None  # the format in which numbers or times are parsed
+    is_id_like: bool = False  # whether the values are distinct integers, as ids are
+    counts: pd.Series[int] = field(default_factory=lambda: pd.Series(dtype=np.int64))
+    zone: str | None = None
+    days: ColumnStatistics = field(default_factory=ColumnStatistics)  # since 1970
+    sampled_days: Array = field(default_factory=lambda: np.empty(0))
+
+    @property
+    def family(self) -> str:
+        """The kind, without the distinctions that can depend on the number of rows."""
+        return {"id": "number", "text": "category"}.get(self.kind, self.kind)
+
+    @property
+    def has_numbers(self) -> bool:
+        """Whether the values are numbers, even if they are categories such as postcodes."""
+        is_number = np.isfinite(read_floats(self.counts.index.tolist()))
+        return self.family == "number" or 2 * self.counts[is_number].sum() > self.counts.sum()
+
+    def count_cycles(self, others: Iterable[RawColumn]) -> dict[str, pd.Series[int]]:
+        """Count the sampled times by weekday and by hour, if they span enough days.
+
+        The times are local, unless the columns that they are compared with have another time zone.
+        """
+        days = self.sampled_days
+        if self.zone and any(other.zone != self.zone for other in others):
+            local = pd.to_datetime(np.round(days * 86_400), unit="s")
+            times = local.tz_localize(self.zone, ambiguous="NaT", nonexistent="NaT").dropna()
+            days = as_days(times.tz_convert(None).to_numpy("M8[us]"))
+        weekdays = np.bincount((np.floor(days).astype(int) + 3) % 7, minlength=7)
+        hours = np.bincount(np.round(days * 86_400).astype(np.int64) // 3_600 % 24, minlength=24)
+        counts = {"weekday": pd.Series(weekdays, WEEKDAYS), "hour": pd.Series(hours)}
+        span = self.days.maximum - self.days.minimum
+        return {cycle: n for cycle, n in counts.items() if span >= _CYCLE_DAYS[cycle]}
+
+
+def is_raw_table(X: Any) -> bool:
+    """Whether X is a DataFrame whose columns may be more than plain measurements."""
+    if not (is_frame(X) or is_dask_frame(X)) or X.ndim != 2:
+        return False
+    if is_frame(X) and X.empty:
+        raise DataError(f"data has shape {X.shape}, but needs at least one row and one column")
+    return not all(each.kind == "f" or isinstance(each, pd.SparseDtype) for each in X.dtypes)
+
+
+def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
+    """Describe the columns of a pandas or Dask DataFrame in one pass, and convert it to numbers.
+
+    In the converted table, a category or time is 0, or NaN if it is missing.
+    """
+    column_names(table)  # raises on duplicate column names
+    summary = summarise_table(table)
+    columns = {each.column: _describe(each, summary) for each in choose_encoders(summary, _OPTIONS)}
+    convert = partial(_as_numbers, {name: (c.family, c.form) for name, c in columns.items()})
+    if is_dask_frame(table):
+        return map_partitions(convert, table, summary.partitions), columns
+    return convert(table), columns
+
+
+def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
+    name, encoder = choice.column, choice.encoder
+    column = table.columns[name]
+    if column.n_missing == table.n_rows:
+        return RawColumn("empty", ANY_FORM)
+    counts = pd.Series(dict(column.category_counts.most_common()), dtype=np.int64)
+    if isinstance(encoder, NumberEncoder):
+        return RawColumn("number", encoder.form, column.is_id_like, counts)
+    # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
+    form = encoder.form if isinstance(encoder, TimeEncoder) else ISO
+    times, n_known = table.times(name, form), table.n_rows - column.n_missing
+    if isinstance(encoder, TimeEncoder) or times.days.n_finite == n_known:
+        sample = table.sampled_days(name, form)
+        return RawColumn(
+            "time", form, zone=column.zone, days=times.days, sampled_days=sample[~np.isnan(sample)]
+        )
+    if column.numbers.n_finite + column.n_infinite == n_known:
+        is_id = column.numbers.minimum < column.numbers.maximum
+        return RawColumn("id" if is_id else "number", ANY_FORM, column.is_id_like, counts)
+    if len(column.category_counts) == 1 and (number_form := guess_number_format(column.text)):
+        return RawColumn("number", number_form, counts=counts)
+    return RawColumn("text" if encoder is None and len(counts) > 1 else "category", counts=counts)
+
+
+def _as_numbers(kinds: Mapping[str, tuple[str, Any]], part: pd.DataFrame) -> Any:
+    numbers = {}
+    for j, (name, (family, form)) in enumerate(kinds.items()):
+        column = part.iloc[:, j]
+        if family == "time":
+            numbers[name] = np.where(np.isnat(read_times(column, None, form)), np.nan, 0.0)
+        elif family == "category":
+            numbers[name] = np.where(plain_column(column).isna(), np.nan, 0.0)
+        else:
+            numbers[name] = read_floats(column, form)
+    return pd.DataFrame(numbers, part.index)

@@ -1,0 +1,328 @@
+"""Reductions over blocks of targets and predictions, run at once or as a single Dask graph.
+
+A reduction is written once, as calls to a `Plan`. A `Plan` makes each call immediately, which suits
+data in memory. A `GraphPlan` turns each call into a task. All stages of a reduction are then part
+of one graph, so the source is read only once, and only the final result leaves the workers.
+
+None stands for a block without rows, and for anything that is computed from such blocks alone.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import threading
+import uuid
+import warnings
+from collections.abc import Callable, Sequence
+from functools import reduce
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import dask.array as da
+import numpy as np
+from dask.base import is_dask_collection
+from dask.delayed import Delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
+from dask.utils import funcname
+from numpy.typing import NDArray
+
+from dask_dml._data.compute import REDUCTION_FAN_IN, run
+from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
+from dask_dml._data.dask_arrays import delayed_chunks, is_federated, known_lengths
+from dask_dml._data.dtypes import plain_values
+from dask_dml.errors import DataError
+
+# `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.
+_WARNINGS_LOCK = threading.Lock()
+
+
+class ScoredSamples(NamedTuple):
+    """The true targets, the model's outputs and the optional sample weights of some rows.
+
+    ``scores`` holds what a metric compares with the targets, such as a classifier's log-odds or a
+    regressor's predictions. ``predicted_labels`` is the result of a classifier's `predict`. It is
+    None if `predict` always returns the class with the highest score.
+    """
+
+    y: NDArray[Any]
+    scores: NDArray[Any]
+    sample_weight: NDArray[Any] | None = None
+    predicted_labels: NDArray[Any] | None = None
+
+    @property
+    def weight(self) -> NDArray[np.float64]:
+        """The sample weights as floats, which are all 1 if none were given."""
+        given = self.sample_weight
+        return np.ones(len(self.y)) if given is None else np.asarray(given, np.float64).ravel()
+
+    def take(self, rows: Any) -> ScoredSamples:
+        """Return the rows that a mask or an array of indices selects."""
+        columns: list[Any] = [None if column is None else column[rows] for column in self]
+        return ScoredSamples(*columns)
+
+
+def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
+    """Join blocks into one."""
+    columns = [*zip(*(block for block in blocks if block is not None), strict=True)]
+    joined = (None if parts[0] is None else np.concatenate(parts) for parts in columns)
+    return ScoredSamples._make(joined) if columns else None
+
+
+def add_summaries(*summaries: Any) -> Any:
+    """Add summaries from left to right. Dicts are added key by key, and may have different keys."""
+    given = [summary for summary in summaries if summary is not None]
+    if not given:
+        return None
+    if not isinstance(given[0], dict):
+        return reduce(operator.add, given)
+    keys = dict.fromkeys(key for summary in given for key in summary)
+    return {key: add_summaries(*(summary.get(key) for summary in given)) for key in keys}
+
+
+def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
+    """Divide blocks into groups of neighbours for a shuffle, and return the bounds of each group.
+
+    A shuffle needs one task for each pair of groups, which comes to about two for each block.
+    """
+    n_groups = min(n_blocks, math.ceil(math.sqrt(2 * n_blocks)))
+    return [*pairwise(n_blocks * group // n_groups for group in range(n_groups + 1))]
+
+
+def record_warnings(function: Callable[..., Any], *arguments: Any) -> tuple[Any, list[Any]]:
+    """Call a function, and return its result together with the distinct warnings that it gave."""
+    with _WARNINGS_LOCK, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        result = function(*arguments)
+    return result, [*dict.fromkeys((str(each.message), each.category) for each in caught)]
+
+
+class Plan:
+    """Runs the steps of a reduction immediately, in this process."""
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function. Any of its arguments may be the result of an earlier step."""
+        return function(*arguments)
+
+    def apply(self, function: Callable[..., Any], first: Any, *others: Any) -> Any:
+        """Like `call`, but the result is None if the first argument is None."""
+        return _unless_empty(function, first, *others)
+
+    def map(self, function: Callable[..., Any], blocks: Sequence[Any], *others: Any) -> list[Any]:
+        """Apply a function to each block."""
+        return [self.apply(function, block, *others) for block in blocks]
+
+    def sum(self, parts: Sequence[Any], add: Callable[..., Any] = add_summaries) -> Any:
+        """Combine the parts along a fixed tree, so that rounding does not depend on the workers."""
+        while len(parts) > 1:
+            starts = range(0, len(parts), REDUCTION_FAN_IN)
+            parts = [self.call(add, *parts[at : at + REDUCTION_FAN_IN]) for at in starts]
+        return parts[0]
+
+    def compute(self, result: Any) -> Any:
+        """Return the value of a step's result."""
+        return _require_rows(result)
+
+
+def _unless_empty(function: Callable[..., Any], first: Any, *others: Any) -> Any:
+    return None if first is None else function(first, *others)
+
+
+def _require_rows(result: Any) -> Any:
+    if result is None:
+        raise DataError("the target and the predictions have no rows: pass at least one sample")
+    return result
+
+
+class GraphPlan(Plan):
+    """Records the steps of a reduction as Dask tasks. Their results are references to these tasks.
+
+    We do not use `dask.delayed`, which copies the graph's list of layers in every call. After a
+    step that depends on all blocks, that would take quadratic time.
+    """
+
+    def __init__(self) -> None:
+        self._token = uuid.uuid4().hex
+        self._tasks: dict[Any, Any] = {}
+        self._sources: list[Any] = []
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        return self._add_task(funcname(function), function, *arguments)
+
+    def apply(self, function: Callable[..., Any], first: Any, *others: Any) -> Any:
+        return self._add_task(funcname(function), _unless_empty, function, first, *others)
+
+    def _add_task(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        key = f"{name.strip('_<>')}-{self._token}", len(self._tasks)
+        self._tasks[key] = Task(key, function, *arguments)
+        return TaskRef(key)
+
+    def to_delayed(self, result: Any) -> Any:
+        """Return a step's result as a Delayed object."""
+        key = self.call(_require_rows, result).key
+        graph = HighLevelGraph.from_collections(self._token, self._tasks, self._sources)
+        return Delayed(key, graph, layer=self._token)
+
+    def compute(self, result: Any) -> Any:
+        return run([self.to_delayed(result)], is_local=False)[0]
+
+    def add_chunks(self, *arrays: da.Array) -> list[list[Any]]:
+        """Return references to the chunks of each array, which must span all its columns."""
+        chunks = [each.ravel() for each in delayed_chunks(*arrays)]
+        self._sources += [each[0] for each in chunks]  # The chunks of an array share their graph.
+        return [[TaskRef(chunk.key) for chunk in each] for each in chunks]
+
+    def add_samples(self, columns: dict[str, Any], assume_aligned: bool) -> list[Any]:
+        """Divide the result of `open_columns` into blocks of `ScoredSamples`.
+
+        The blocks follow the lazy column with the most chunks. With ``assume_aligned``, columns
+        that have equally many chunks of unknown size are paired chunk by chunk.
+        """
+        lazy = {name: values for name, values in columns.items() if isinstance(values, da.Array)}
+        leader = max(lazy, key=lambda name: lazy[name].numblocks[0])
+        lengths, n_blocks = known_lengths(lazy[leader]), lazy[leader].numblocks[0]
+        unaligned = []
+        for name, values in columns.items():
+            if values is None or name == leader:
+                continue
+            if lengths is not None and not np.isnan(values.shape[0]):
+                _check_lengths(name, values.shape[0], leader, sum(lengths))
+                if name in lazy:
+                    lazy[name] = values.rechunk({0: lengths})
+            elif not (
+                assume_aligned
+                and lengths is None
+                and np.isnan(values.shape[0])
+                and values.numblocks[0] == n_blocks
+            ):
+                unaligned.append(name)
+        parts = dict(zip(lazy, self.add_chunks(*lazy.values()), strict=True))
+        starts: list[Any] = (
+            [np.nan] * n_blocks if lengths is None else np.cumsum([0, *lengths[:-1]]).tolist()
+        )
+        for name, values in columns.items():
+            if isinstance(values, np.ndarray):
+                pieces = np.array_split(values, n_blocks if lengths is None else starts[1:])
+                parts[name] = [self.call(np.asarray, piece) for piece in pieces]
+        if unaligned:
+            wanted = self._locate(parts[leader])
+            parts |= {
+                name: self._align(parts[name], name, wanted, leader, n_blocks) for name in unaligned
+            }
+        blocks = zip(*(parts.get(name, [None] * n_blocks) for name in columns), strict=True)
+        return [
+            self.call(_make_block, [*columns], number, starts[number], *block)
+            for number, block in enumerate(blocks)
+        ]
+
+    def _locate(self, parts: Sequence[Any]) -> Any:
+        """Return the row at which each part starts, followed by the total number of rows."""
+        return self.call(_accumulate, *(self.call(len, part) for part in parts))
+
+    def _align(
+        self, parts: Sequence[Any], name: str, wanted: Any, leader: str, n_blocks: int
+    ) -> list[Any]:
+        """Redivide a column at the offsets ``wanted``, which are known only once the graph runs.
+
+        Counting the rows beforehand would compute the predictions twice.
+        """
+        offsets = self.call(_check_offsets, name, self._locate(parts), leader, wanted)
+        groups = {
+            start: self.call(_concatenate, *parts[start:stop])
+            for start, stop in group_blocks(len(parts))
+        }
+        aligned = []
+        for start, stop in group_blocks(n_blocks):
+            pieces = (
+                self.call(_cut, group, offsets, first, wanted, start, stop)
+                for first, group in groups.items()
+            )
+            joined = self.call(_concatenate, *pieces)
+            aligned += [
+                self.call(_cut, joined, wanted, start, wanted, block, block + 1)
+                for block in range(start, stop)
+            ]
+        return aligned
+
+
+def _accumulate(*lengths: int) -> NDArray[np.int64]:
+    return np.cumsum([0, *lengths])
+
+
+def _check_lengths(name: str, n_rows: int, other: str, n_other_rows: int) -> None:
+    if n_rows != n_other_rows:
+        raise DataError(
+            f"{name} has {n_rows} rows and {other} has {n_other_rows}: inconsistent numbers of "
+            "samples; give both the same rows"
+        )
+
+
+def _check_offsets(name: str, offsets: Any, other: str, other_offsets: Any) -> Any:
+    _check_lengths(name, offsets[-1], other, other_offsets[-1])
+    return offsets
+
+
+def _concatenate(*parts: NDArray[Any]) -> NDArray[Any]:
+    # Empty parts are left out, because their dtype may differ from that of the others.
+    return np.concatenate([part for part in parts if len(part)] or parts[:1])
+
+
+def _cut(values: Any, offsets: Any, first: int, wanted: Any, start: int, stop: int) -> Any:
+    """Return the rows of ``values`` that lie between ``wanted[start]`` and ``wanted[stop]``.
+
+    ``values`` holds consecutive rows of a column, beginning with row ``offsets[first]``.
+    """
+    low, high = np.maximum(wanted[[start, stop]] - offsets[first], 0)
+    return values[low:high].copy()  # A view would keep all the values in memory.
+
+
+class _UnalignedError(DataError):
+    """Chunks that were assumed to hold the same rows have different lengths."""
+
+
+def _make_block(names: list[str], number: int, start: float, *columns: Any) -> ScoredSamples | None:
+    if len({len(column) for column in columns if column is not None}) > 1:
+        raise _UnalignedError(f"the chunks of {names} differ in length, and need to be realigned")
+    location = [{"chunk-location": [number], "array-location": [[start]]}]
+    checked = (refuse_missing(c, name, location) for name, c in zip(names, columns, strict=True))
+    return ScoredSamples(*checked) if len(columns[0]) else None
+
+
+def open_columns(**given: Any) -> dict[str, Any]:
+    """Convert targets, predictions and weights to dask or NumPy arrays, without computing them.
+
+    Pass them by the names that errors should use, in the order of the fields of `ScoredSamples`.
+    Arguments that are None stay None.
+    """
+    given = {name: unwrap_array(values, name) for name, values in given.items()}
+    warn_of_order(*given.values())
+    lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})
+    for name, values in given.items():
+        if name in lazy:
+            across = dict.fromkeys(range(1, lazy[name].ndim), -1)
+            given[name] = lazy[name].rechunk(across) if across else lazy[name]
+        elif values is not None:
+            given[name] = refuse_missing(plain_values(values, name), name)
+    return given
+
+
+def can_reduce(columns: dict[str, Any]) -> bool:
+    """Whether any of the columns is lazy, and their rows may be moved between all workers."""
+    lazy = [values for values in columns.values() if isinstance(values, da.Array)]
+    return bool(lazy) and not any(map(is_federated, lazy))
+
+
+def reduce_columns(columns: dict[str, Any], reduction: Callable[[Plan, list[Any]], Any]) -> Any:
+    """Compute ``reduction(plan, blocks)`` on the workers, for the result of `open_columns`."""
+
+    def attempt(assume_aligned: bool) -> Any:
+        plan = GraphPlan()
+        return plan.compute(reduction(plan, plan.add_samples(columns, assume_aligned)))
+
+    # Columns with equally many chunks nearly always come from the same frame. Pairing their chunks
+    # directly avoids a shuffle, and lets Dask release each block as soon as it has been summarised.
+    try:
+        return attempt(assume_aligned=True)
+    except _UnalignedError:
+        return attempt(assume_aligned=False)

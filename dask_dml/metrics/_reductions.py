@@ -1,0 +1,465 @@
+"""How each of scikit-learn's metrics is computed from blocks, without collecting their rows.
+
+Every reduction ends with a few rows that stand for all of them, and scikit-learn's function is
+called on these. It therefore checks the arguments and the labels, and gives its usual warnings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import permutations
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import sklearn.metrics
+from numpy.typing import NDArray
+
+from dask_dml._matrix.statistics import Moments
+from dask_dml._utils.typing import Array
+from dask_dml.metrics._plan import Plan, ScoredSamples, concatenate_samples, record_warnings
+from dask_dml.metrics._ranking import (
+    Areas,
+    Tables,
+    compute_areas,
+    compute_quantiles,
+    tabulate,
+    tabulate_scores,
+)
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A function of scikit-learn, the names of its two data arguments, and its other arguments."""
+
+    function: Callable[..., Any]
+    names: Sequence[str]
+    options: dict[str, Any]
+
+    @property
+    def name(self) -> str:
+        return self.function.__name__
+
+    def __call__(self, rows: ScoredSamples, **changes: Any) -> Any:
+        data = dict(zip(self.names, rows[:2], strict=True))
+        weight = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        return self.function(**data, **weight, **self.options | changes)
+
+
+# A reduction returns the last step of a metric: a function, followed by its arguments. That step
+# is the only one that may give warnings, so that the caller can collect them.
+LastStep = tuple[Any, ...]
+Reduction = Callable[[Metric, Plan, list[Any]], LastStep]
+
+
+def select_reduction(metric: Metric, y: Any, scores: Any) -> Reduction:
+    """Return the reduction for a metric and the shapes of its lazy or in-memory arguments."""
+    reduction = _REDUCTIONS.get(metric.name, _gather)
+    is_exotic = (
+        getattr(sklearn.metrics, metric.name, None) is not metric.function
+        or max(y.ndim, scores.ndim) > 2
+        or (reduction is _reduce_probabilities and y.shape[1:] not in ((), (1,)))
+        or (reduction is _reduce_areas and metric.options.get("average") == "samples")
+        # For a single column of scores, the threshold depends on the range of all scores.
+        or (metric.name == "top_k_accuracy_score" and scores.shape[1:] in ((), (1,)))
+    )
+    return _gather if is_exotic else reduction
+
+
+def _gather(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    return metric, plan.call(concatenate_samples, *blocks)
+
+
+def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
+    """Reshape a vector to a matrix with one column, and leave a matrix unchanged."""
+    return values.reshape(len(values), -1)
+
+
+def _refuse_continuous(metric: Metric, rows: ScoredSamples, *labels: NDArray[Any]) -> None:
+    """Let scikit-learn reject fractional labels now, since they would make summaries very large."""
+    if any(each.dtype.kind == "f" and np.any(each != np.trunc(each)) for each in labels):
+        record_warnings(metric, rows)
+
+
+# -- metrics of predicted labels, and curves ----------------------------------------------------
+
+
+def _reduce_labels(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    """Replace equal rows with a single row that has their total weight."""
+    tables = plan.map(_group_block, blocks, metric)
+    return _score_groups, plan.sum(tables, _merge_groups), metric
+
+
+# This is a table of distinct rows with their total weights, and whether the user gave weights.
+_Groups = tuple[ScoredSamples, bool]
+
+
+def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
+    labels = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
+    _refuse_continuous(metric, rows, *labels)
+    return _group_equal_rows(rows), rows.sample_weight is not None
+
+
+def _merge_groups(*parts: _Groups | None) -> _Groups | None:
+    given = [part for part in parts if part is not None]
+    rows = concatenate_samples(*(table for table, _ in given))
+    return None if rows is None else (_group_equal_rows(rows), given[0][1])
+
+
+def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
+    groups = np.zeros(len(rows.y), np.int64)
+    for column in (*_as_columns(rows.y).T, *_as_columns(rows.scores).T):
+        codes, distinct = pd.factorize(column)
+        groups = pd.factorize(groups * len(distinct) + codes)[0]
+    weight = np.bincount(groups, rows.weight)
+    examples = np.empty(len(weight), np.intp)
+    examples[groups] = np.arange(len(groups))
+    # Integer weights stay integers, because they determine the dtype of a confusion matrix.
+    is_count = rows.sample_weight is None or rows.sample_weight.dtype.kind in "biu"
+    return rows.take(examples)._replace(
+        sample_weight=weight.astype(np.int64 if is_count else float)
+    )
+
+
+def _score_groups(groups: _Groups, metric: Metric) -> Any:
+    table, is_weighted = groups
+    result = metric(table)
+    if isinstance(result, str) and not is_weighted:
+        # `classification_report` prints a sum of weights as "25.0", but a count as "25".
+        return re.sub(r" +(\d+)\.0$", lambda match: f" {match[1]:>9}", result, flags=re.MULTILINE)
+    return result
+
+
+# -- metrics of scores and probabilities --------------------------------------------------------
+
+
+def _collect_examples(metric: Metric, plan: Plan, blocks: list[Any]) -> Any:
+    """Return a few rows for which scikit-learn has the same errors and warnings as for all rows."""
+    return plan.sum(plan.map(_check_and_select_examples, blocks, metric), _select_examples)
+
+
+def _check_and_select_examples(rows: ScoredSamples, metric: Metric) -> ScoredSamples | None:
+    _refuse_continuous(metric, rows, rows.y)
+    return _select_examples(rows)
+
+
+def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
+    """Keep the heaviest row of each label, and the rows with the extreme scores and row sums."""
+    rows = concatenate_samples(*blocks)
+    if rows is None:
+        return None
+    scores = _as_columns(rows.scores).astype(np.float64, copy=False)
+    sums, weight = scores.sum(axis=1), pd.Series(np.abs(rows.weight))
+    kept = [scores.min(axis=1).argmin(), scores.max(axis=1).argmax(), sums.argmin(), sums.argmax()]
+    for column in _as_columns(rows.y).T:
+        kept += weight.groupby(pd.factorize(column)[0]).idxmax().tolist()
+    return rows.take(np.unique(kept))
+
+
+def _get_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
+    """Return the classes that the columns of the scores stand for."""
+    labels = metric.options.get("labels")
+    return np.unique(examples.y if labels is None else labels)
+
+
+def _reduce_probabilities(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    """Average a loss of each row, which depends on the score of the row's own class.
+
+    Which column holds that score is known only when the labels of all blocks are. For each label, a
+    block therefore sums the losses that its rows would have for each of the columns.
+    """
+    sums = plan.sum(plan.map(_sum_losses_by_label, blocks, metric))
+    return _average_losses, sums, _collect_examples(metric, plan, blocks), metric
+
+
+def _sum_losses_by_label(rows: ScoredSamples, metric: Metric) -> dict[str, Any]:
+    scores = _as_columns(rows.scores)
+    # Invalid probabilities are reported by scikit-learn in the last step.
+    with np.errstate(all="ignore"):
+        losses = _compute_losses(scores if scores.dtype.kind == "f" else scores + 0.0, metric)
+        losses = losses * rows.weight[:, None]
+    codes, labels = pd.factorize(rows.y.ravel())
+    sums = np.column_stack([np.bincount(codes, column) for column in losses.T])
+    return {"weight": rows.weight.sum(), "by_label": dict(zip(labels.tolist(), sums, strict=True))}
+
+
+def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
+    """Return the loss of each row if its class were that of each column."""
+    if metric.name == "top_k_accuracy_score":
+        ranks = np.argsort(scores, axis=1, kind="stable")[:, ::-1].argsort(axis=1)
+        return np.asarray(ranks < metric.options.get("k", 2))
+    if scores.shape[1] == 1:
+        scores = np.hstack([1 - scores, scores])
+    if metric.name == "log_loss":
+        eps = np.finfo(scores.dtype).eps
+        return np.asarray(-np.log(np.clip(scores, eps, 1 - eps), dtype=np.float64))
+    squares = scores.astype(np.float64) ** 2
+    return np.asarray(squares.sum(axis=1, keepdims=True) - squares + (1.0 - scores) ** 2)
+
+
+def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
+    metric(examples)
+    options, n_columns = metric.options, _as_columns(examples.scores).shape[1]
+    is_brier, by_label = metric.name == "brier_score_loss", sums["by_label"]
+    if is_brier and n_columns == 1:
+        positive = options.get("pos_label")
+        if positive is None:
+            positive = 1 if {*by_label} <= {-1, 0} and len(by_label) == 1 else max(by_label)
+        columns = {label: int(label == positive) for label in by_label}
+    else:
+        columns = {label: n for n, label in enumerate(_get_classes(examples, metric).tolist())}
+    total = sum(own[columns[label]] for label, own in by_label.items())
+    scale_by_half = options.get("scale_by_half", "auto")
+    if is_brier and (n_columns < 3 if scale_by_half == "auto" else scale_by_half):
+        total /= 2.0
+    return float(total / sums["weight"] if options.get("normalize", True) else total)
+
+
+def _reduce_areas(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    """Compute the area of each binary problem that the metric averages over."""
+    examples = _collect_examples(metric, plan, blocks)
+    classes = plan.apply(_check_and_get_classes, examples, metric)
+    tables = plan.map(_tabulate_problems, blocks, classes, metric)
+    areas = compute_areas(plan, tables, metric.options.get("max_fpr"))
+    return _average_areas, examples, areas, metric
+
+
+def _is_binary(rows: ScoredSamples) -> bool:
+    return rows.scores.shape[1:] in ((), (1,))
+
+
+def _is_one_vs_one(rows: ScoredSamples, metric: Metric) -> bool:
+    is_multiclass = _as_columns(rows.y).shape[1] == 1 and not _is_binary(rows)
+    return is_multiclass and metric.options.get("multi_class") == "ovo"
+
+
+def _check_and_get_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
+    """Raise scikit-learn's errors before the sort, and return the result of `_list_classes`."""
+    record_warnings(metric, examples)
+    return _list_classes(examples, metric)
+
+
+def _list_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
+    """Return the class of each column of scores. For binary scores, that is the positive class."""
+    if not _is_binary(examples):
+        return _get_classes(examples, metric)
+    if metric.name == "roc_auc_score":
+        return np.unique(examples.y)[-1:]
+    return np.array([metric.options.get("pos_label", 1)])
+
+
+def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metric) -> Tables:
+    y, scores, weight = _as_columns(rows.y), _as_columns(rows.scores), rows.weight
+    is_member = y == classes if y.shape[1] == 1 else y == 1
+    if _is_one_vs_one(rows, metric):
+        tables = {}
+        for first, second in permutations(range(len(classes)), 2):
+            pair = is_member[:, first] | is_member[:, second]
+            own = scores[pair, first], is_member[pair, first], weight[pair]
+            tables[first, second] = tabulate_scores(*own)
+        return tables
+    if metric.options.get("average") == "micro":
+        weight = np.repeat(weight, scores.shape[1])
+        return {0: tabulate_scores(scores.ravel(), is_member.ravel(), weight)}
+    return {
+        n: tabulate_scores(scores[:, n], is_member[:, n], weight) for n in range(scores.shape[1])
+    }
+
+
+def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Metric) -> Any:
+    result_of_examples = metric(examples)
+    auc, precision, positive, negative = np.array([*areas.values()]).T
+    values = auc if metric.name == "roc_auc_score" else precision
+    average, weights = metric.options.get("average", "macro"), positive
+    if _is_binary(examples):
+        return float(values[0])
+    if average is None:
+        return values
+    is_counted = (positive != 0.0) | (average != "weighted")
+    if _is_one_vs_one(examples, metric):
+        is_counted, weights = (positive > 0.0) & (negative > 0.0), positive + negative
+    if not is_counted.any():
+        return result_of_examples
+    weights = weights[is_counted] if average == "weighted" else None
+    return float(np.average(values[is_counted], weights=weights))
+
+
+# -- regression metrics -------------------------------------------------------------------------
+
+
+def _split_weights(rows: ScoredSamples) -> Iterator[tuple[int, Array]]:
+    """Yield the sign and the absolute values of the positive weights, then of the negative ones.
+
+    Weights of both signs could cancel within a block, whose weighted mean would then be undefined.
+    """
+    for sign in (1, -1):
+        if (weight := np.maximum(sign * rows.weight, 0.0)).any():
+            yield sign, weight
+
+
+def _as_floats(rows: ScoredSamples) -> tuple[Array, Array]:
+    y, predicted = (_as_columns(each).astype(np.float64, copy=False) for each in rows[:2])
+    return y, predicted
+
+
+def sum_errors(rows: ScoredSamples, mean_error: Callable[..., Any]) -> Any:
+    """Return the weighted sum of the errors whose mean a function of scikit-learn computes."""
+    y, predicted = _as_floats(rows)
+    sums = [
+        sign * weight.sum() * mean_error(y, predicted, sample_weight=weight)
+        for sign, weight in _split_weights(rows)
+    ]
+    return sum(sums) if sums else 0.0 * mean_error(y, predicted)
+
+
+def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
+    """Return what `compute_r2` needs to know about a block."""
+    squares = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
+    sums: dict[Any, Any] = {"squares": sum_errors(rows, squares)}
+    y, _ = _as_floats(rows)
+    for sign, weight in _split_weights(rows):
+        # Measuring from one of the values gives a constant target a variance of exactly 0.
+        origin = y[weight.argmax()]
+        shift = np.average(y - origin, axis=0, weights=weight)
+        scatter = (weight[:, None] * (y - origin - shift) ** 2).sum(axis=0)
+        sums[sign] = Moments(weight.sum(), origin + shift, scatter)
+    return sums
+
+
+def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
+    """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
+    added, removed = sums.get(1, Moments()), sums.get(-1, Moments())
+    mean = added.mean + (added.mean - removed.mean) * removed.weight / (
+        added.weight - removed.weight
+    )
+    return mean, added.sum_of_squares(mean) - removed.sum_of_squares(mean)
+
+
+def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
+    """Return the R2 of each target, from the total of `sum_squares`."""
+    squares, (_, scatter) = sums["squares"], compute_target_moments(sums)
+    if not force_finite:
+        return np.asarray(1.0 - squares / scatter)
+    unexplained = np.divide(squares, scatter, out=1.0 * (squares != 0.0), where=scatter != 0.0)
+    return np.asarray(1.0 - unexplained)
+
+
+def _reduce_regression(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
+    """Compute the metric of each output from sums, or for the median from sorted errors."""
+    sums, medians = plan.sum(plan.map(_sum_regression, blocks, metric)), None
+    if metric.name == "median_absolute_error":
+        medians = compute_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
+    return _average_outputs, sums, medians, metric
+
+
+def tabulate_errors(rows: ScoredSamples) -> Tables:
+    """Return a table of the absolute errors for each output."""
+    y, predicted = _as_floats(rows)
+    # This call rejects infinite values and different numbers of outputs.
+    sklearn.metrics.mean_absolute_error(y, predicted)
+    return {n: tabulate(own, rows.weight[:, None]) for n, own in enumerate(np.abs(predicted - y).T)}
+
+
+def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
+    sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()}
+    if metric.name == "r2_score":
+        return sums | sum_squares(rows)
+    if metric.name == "median_absolute_error":
+        return sums
+    function, options = getattr(sklearn.metrics, metric.name.removeprefix("root_")), metric.options
+    if not metric.name.endswith("_deviance"):
+        options = options | {"multioutput": "raw_values"}
+    return sums | {"errors": sum_errors(rows, partial(function, **options))}
+
+
+def _average_outputs(sums: dict[Any, Any], medians: Any, metric: Metric) -> Any:
+    n_outputs = len(medians) if medians else np.size(sums.get("errors", sums.get("squares", 0)))
+    # These rows let scikit-learn check the options, the number of samples and the total weight.
+    y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
+    result_of_examples = metric(ScoredSamples(y, y, np.full(len(y), sums["weight"])))
+    multioutput = metric.options.get("multioutput", "uniform_average")
+    weights = None if isinstance(multioutput, str) else multioutput
+    if medians:
+        values = np.ravel([*medians.values()])
+    elif metric.name != "r2_score":
+        values = np.atleast_1d(sums["errors"] / sums["weight"])
+        values = np.sqrt(values) if metric.name.startswith("root_") else values
+    elif sums["n_rows"] < 2:
+        return result_of_examples
+    else:
+        values = compute_r2(sums, metric.options.get("force_finite", True))
+        _, scatter = compute_target_moments(sums)
+        if weights is None and multioutput == "variance_weighted" and scatter.any():
+            weights = scatter
+    is_raw = weights is None and multioutput == "raw_values"
+    return values if is_raw else float(np.average(values, weights=weights))
+
+
+# -- metrics in one pass ------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class SinglePass:
+    """A metric as a summary of each block and a final step, for a training loop to evaluate.
+
+    A reduction first finds out which classes there are. Here they are known in advance from the
+    ``examples``, a few rows that include every class. Summaries are added by `add_summaries`. For
+    metrics that rank the samples, they grow with the number of distinct scores.
+    """
+
+    metric: Metric
+    examples: ScoredSamples
+    reduction: Reduction
+
+    @classmethod
+    def of(cls, metric: Metric, examples: ScoredSamples) -> SinglePass | None:
+        """Return None if the metric needs all rows. Raises if it does not accept the examples."""
+        record_warnings(metric, examples)
+        reduction = select_reduction(metric, *examples[:2])
+        return None if reduction is _gather else cls(metric, examples, reduction)
+
+    def summarise(self, rows: ScoredSamples) -> dict[str, Any]:
+        """Summarise one block."""
+        metric = self.metric
+        if self.reduction is _reduce_labels:
+            return {"groups": [_group_block(rows, metric)]}
+        if self.reduction is _reduce_probabilities:
+            return _sum_losses_by_label(rows, metric)
+        if self.reduction is _reduce_areas:
+            return {
+                "tables": [_tabulate_problems(rows, _list_classes(self.examples, metric), metric)]
+            }
+        is_median = metric.name == "median_absolute_error"
+        return _sum_regression(rows, metric) | {
+            "tables": [tabulate_errors(rows)] if is_median else []
+        }
+
+    def finish(self, total: dict[str, Any]) -> float:
+        """Return the metric, given the sum of the summaries."""
+        metric, tables = self.metric, total.get("tables", [])
+        if self.reduction is _reduce_labels:
+            return float(_score_groups(Plan().call(_merge_groups, *total["groups"]), metric))
+        if self.reduction is _reduce_probabilities:
+            return _average_losses(total, self.examples, metric)
+        if self.reduction is _reduce_areas:
+            areas = compute_areas(Plan(), tables, metric.options.get("max_fpr"))
+            return float(_average_areas(self.examples, areas, metric))
+        medians = compute_quantiles(Plan(), tables, [0.5]) if tables else None
+        return float(_average_outputs(total, medians, metric))
+
+
+_NAMES: dict[Reduction, str] = {
+    _reduce_labels: """accuracy_score balanced_accuracy_score classification_report confusion_matrix
+        f1_score fbeta_score jaccard_score matthews_corrcoef precision_score recall_score
+        precision_recall_curve roc_curve""",
+    _reduce_probabilities: "brier_score_loss log_loss top_k_accuracy_score",
+    _reduce_areas: "average_precision_score roc_auc_score",
+    _reduce_regression: """mean_absolute_error mean_absolute_percentage_error mean_gamma_deviance
+        mean_pinball_loss mean_poisson_deviance mean_squared_error mean_squared_log_error
+        mean_tweedie_deviance median_absolute_error r2_score root_mean_squared_error
+        root_mean_squared_log_error""",
+}
+_REDUCTIONS = {name: reduction for reduction, names in _NAMES.items() for name in names.split()}

@@ -1,0 +1,5 @@
+"""Neural networks, written in PyTorch."""
+
+from dask_dml._utils.lazy_import import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -1,0 +1,5 @@
+"""Minimisation of custom losses."""
+
+from dask_dml._utils.lazy_import import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -1,0 +1,1 @@
+from ._minimizer import Minimizer as Minimizer

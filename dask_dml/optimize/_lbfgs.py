@@ -1,0 +1,76 @@
+"""L-BFGS for a custom loss, with the line search and the directions of the linear models."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from dask_dml._engine.solver import CONVERGED, Solver, State, check_convergence
+from dask_dml._utils.typing import Array
+from dask_dml.linear_model._objective.problem import Evaluation
+from dask_dml.linear_model._solvers.first_order import PATIENCE, WolfeState, continue_line_search
+from dask_dml.optimize._objective import Evaluate, Objective, check_finite
+
+# On badly scaled problems, L-BFGS underestimates the possible decrease until it has found the flat
+# directions. So the estimate must stay below the tolerance for this many steps.
+_STEPS_BELOW_TOL = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class LBFGSState(State):
+    """State of `LBFGS`."""
+
+    search: WolfeState
+    n_below_tol: int = 0  # the number of consecutive steps that predicted a negligible decrease
+
+
+@dataclass(frozen=True, eq=False)
+class LBFGS(Solver[LBFGSState]):
+    """Minimises the mean loss. Each trial point of the line search takes one round."""
+
+    objective: Objective
+    theta: Array
+    n_rows: int
+    tol: float
+    max_iter: int
+
+    def start(self) -> LBFGSState:
+        return LBFGSState(search=WolfeState.at(self.theta))
+
+    def ask(self, state: LBFGSState) -> Evaluate:
+        return Evaluate(self.objective, state.search.trial)
+
+    def tell(self, state: LBFGSState, query: Any, answer: Array) -> LBFGSState:
+        search, means = state.search, answer / self.n_rows
+        if not np.isfinite(search.value):
+            check_finite(means)
+        trial = Evaluation(means[-1] if np.isfinite(means).all() else np.inf, means[:-1], None)
+        if (retry := continue_line_search(search, trial)) is not None:
+            # A loss that is computed in float32 stalls at its rounding error.
+            is_noise = -search.slope <= 1e-6 * search.size or search.size <= 1e-10 * abs(
+                search.initial
+            )
+            return replace(
+                state, search=retry, reason=CONVERGED if retry.reason and is_noise else retry.reason
+            )
+        search = search.accept_pair(trial, search.step * search.direction)
+
+        def scale(_: Array, vector: Array) -> Array:
+            if not len(search.steps):
+                return vector / max(float(np.linalg.norm(vector)), 1.0)
+            step, change = search.steps[-1], search.changes[-1]
+            return vector * float(step @ change) / float(change @ change)
+
+        search = search.start_line(search.compute_direction(scale))
+        n_below_tol = state.n_below_tol + 1 if -0.5 * search.slope <= self.tol * search.size else 0
+        is_done = n_below_tol >= _STEPS_BELOW_TOL or search.n_idle > PATIENCE or not search.slope
+        reason = check_convergence(n_iter=search.n_iter, max_iter=self.max_iter, is_exact=is_done)
+        return LBFGSState(
+            search=search,
+            n_below_tol=n_below_tol,
+            value=search.value,
+            n_iter=search.n_iter,
+            reason=reason,
+        )

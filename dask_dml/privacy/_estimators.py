@@ -1,0 +1,496 @@
+"""The private estimators, and `rebuild`, which recovers one from its ledger."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import astuple, field
+from functools import partial
+from typing import Any, ClassVar, Literal, Self
+
+import numpy as np
+import pandas as pd
+from scipy.special import expit
+from sklearn.base import ClassifierMixin, RegressorMixin
+from sklearn.utils import Bunch
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._base.persistence import Storable
+from dask_dml._base.runtime import Runtime
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
+from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._engine.environment import describe_environment
+from dask_dml._engine.loop import Callback, RunSpec, run
+from dask_dml._engine.query import RoundResult
+from dask_dml._monitoring.stages import track_call
+from dask_dml._utils.param_validation import (
+    Positive,
+    check_parameters,
+    no_effect,
+    with_parameters,
+    wrong_argument,
+)
+from dask_dml._utils.serialization import check_arrays, require
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError, IncompatibleError, LedgerError
+from dask_dml.metrics import accuracy_score, r2_score
+from dask_dml.privacy._features import Features
+from dask_dml.privacy._gate import Gate
+from dask_dml.privacy._ledger import FitRecord
+from dask_dml.privacy._noise import to_rho
+from dask_dml.privacy._schema import (
+    Categories,
+    Column,
+    Range,
+    Schema,
+    encode_rows,
+    format_schema,
+    parse_schema,
+    select_columns,
+)
+from dask_dml.privacy._solver import VERSION, PrivateSolver
+from dask_dml.privacy._table import PrivateTable
+
+_MIN_FIT_RHO = 1e-9  # This keeps the cheapest round's noise far below the limit of int64.
+
+
+@with_parameters
+class PrivateModel(Storable):
+    """Base class of the private estimators.
+
+    Unlike the other estimators, it has no history, and its solver never moves to a worker.
+
+    Parameters
+    ----------
+    epsilon : float
+        The epsilon of this model alone, at the table's delta. Fits compose under zCDP.
+    effects : {"piecewise", "linear"}
+        How a numeric column acts on the prediction. "piecewise" fits a continuous piecewise-linear
+        function, with as many pieces as the budget supports. "linear" fits a single slope.
+    runtime : Runtime or None
+        Where to compute the sums. None uses the current Dask client if there is one.
+    callbacks : sequence of callable
+        Functions that are called with every event of the fit. Events include exact timings, so
+        they are for the data holder only.
+    random_state : None
+        Has no effect: the noise comes from a secure generator, and cannot be seeded.
+
+    Attributes
+    ----------
+    privacy_ : Bunch
+        The guarantee of this model alone: ``epsilon``, ``delta``, the zCDP parameter ``rho``, and
+        ``unit``, which is None if single rows are protected. ``fit`` is its number in the ledger.
+    terms_ : list of str
+        The names of the model's d terms. A term is a numeric column that is clipped to an interval,
+        or an indicator of a category or a missing value. Rare categories have no term.
+    feature_names_in_ : ndarray of shape (p,)
+        The columns of the schema, without the target.
+    n_features_in_ : int
+    n_iter_ : int
+        The number of rounds.
+    """
+
+    epsilon: Positive = field(default=1.0, kw_only=False)
+    effects: Literal["piecewise", "linear"] = "piecewise"
+    runtime: Runtime | None = None
+    callbacks: Sequence[Callback] = ()
+    random_state: Any = no_effect(None)
+
+    _saved_prefix: ClassVar[str] = "privacy."
+    _fitted = ("coef", "intercept")
+    _fitted_numbers = ("n_iter",)
+
+    def fit(self, X: PrivateTable, y: Any = None) -> Self:
+        """Fit the model, and charge its `epsilon` to the table's ledger.
+
+        If the ledger has an interrupted fit of the same model, that fit is resumed at no further
+        cost. Otherwise this is a new charge, with new noise.
+
+        Parameters
+        ----------
+        X : PrivateTable
+        y : str
+            The name of the target column. Rows whose target is missing are left out.
+
+        Raises
+        ------
+        BudgetError
+            If too little of the budget is left. This is checked before any row is read.
+        IncompatibleError
+            If X is not a `PrivateTable`, or the schema of y does not suit the model.
+        LedgerError
+            If the ledger is damaged.
+
+        Warns
+        -----
+        UserWarning
+            If the noisy count of the rows says that they are too few for this `epsilon`.
+        """
+        runtime = self._check_arguments(X, y)
+        description = {
+            "estimator": "LogisticRegression" if self._is_logistic else "LinearRegression",
+            "target": y,
+            "effects": self.effects,
+            "epsilon": float(self.epsilon),
+            "version": VERSION,
+        }
+        schema = self._arrange_schema(X, y)
+        if (rho := to_rho(float(self.epsilon), X._delta)) < _MIN_FIT_RHO:
+            raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
+        X._ledger.check_budget(description, rho)
+        with track_call(self, runtime.client, self.callbacks) as call:
+            call.begin("reading the rows")
+            source, run_id = X._open(schema, runtime._client()), call.history.run_id
+            with closing(runtime.executor(source, run_id)) as executor:
+                # We charge only now, so that a missing column or cluster costs nothing.
+                fit = X._ledger.charge(description, rho)
+                self._solve(X, fit, Gate(executor, X._ledger, fit.number), run_id, call.callbacks)
+        X._ledger.finish(fit.number)
+        return self
+
+    @property
+    def _is_logistic(self) -> bool:
+        return isinstance(self, ClassifierMixin)
+
+    def _check_arguments(self, X: Any, y: Any) -> Runtime:
+        check_parameters(self)
+        name = f"privacy.{type(self).__name__}"
+        if not isinstance(X, PrivateTable):
+            raise IncompatibleError(
+                f"{name}.fit takes a PrivateTable, found {type(X).__name__}: wrap the raw rows in "
+                "privacy.PrivateTable, with no step before the model. A step that is fitted on the "
+                "private data reveals it, and the model scales, encodes and imputes by itself"
+            )
+        if not (isinstance(y, str) and y in X._schema and len(X._schema) > 1):
+            given = repr(y) if isinstance(y, str) else type(y).__name__
+            raise IncompatibleError(
+                f"y must be the name of a column in the schema {[*X._schema]}, found {given}: add "
+                "the range or categories of the target, and of at least one more column"
+            )
+        if not (isinstance(self.callbacks, Sequence) and all(map(callable, self.callbacks))):
+            raise wrong_argument(self, "callbacks", "a list of functions of an event", TypeError)
+        runtime = Runtime() if self.runtime is None else self.runtime
+        if not isinstance(runtime, Runtime):
+            raise wrong_argument(self, "runtime", "a dask_dml.Runtime or None", TypeError)
+        if runtime.driver == "worker" or not runtime.plan.is_default:
+            raise IncompatibleError(
+                f"{name} needs synchronous sums, and its driver stays with the ledger, but it has "
+                f"{runtime}: use the default driver, topology, consistency and aggregation"
+            )
+        return runtime
+
+    def _arrange_schema(self, table: PrivateTable, target: str) -> Schema:
+        """Return the schema of the features, followed by that of the target."""
+        features = {name: column for name, column in table._schema.items() if name != target}
+        return features | {target: self._check_target(target, table._schema[target])}
+
+    def _check_target(self, name: str, target: Column) -> Column:
+        raise NotImplementedError
+
+    def _solve(
+        self,
+        table: PrivateTable,
+        fit: FitRecord,
+        gate: Gate,
+        run_id: str,
+        callbacks: Sequence[Callback],
+    ) -> None:
+        """Set the fitted attributes from the schema and the gate's answers, and nothing else."""
+        schema = self._arrange_schema(table, fit.description["target"])
+        *columns, target = schema.values()
+        solver = PrivateSolver(columns, target, fit.rho, self.effects == "piecewise")
+        loss = "log loss" if self._is_logistic else "squared error"
+        sizes = 0, len(columns), 0  # The numbers of rows and blocks are confidential.
+        spec = RunSpec(run_id, "private gradient descent", loss, *sizes, solver.n_rounds, 0.0)
+        no_summary: RoundResult[Any] = RoundResult(None, 0.0, {}, 0)
+        state, _ = run(solver, gate, spec, no_summary, callbacks)
+        if state.n_people < (enough := max(25.0, 12.0 * len(columns) ** 0.5) / math.sqrt(fit.rho)):
+            warnings.warn(
+                f"the table is too small for epsilon={self.epsilon:g}, and the model is mostly "
+                f"noise: the noisy count of {'people' if table._unit else 'rows'} with a valid "
+                f"target is {state.n_people:,.0f}, but about {enough:,.0f} are needed. Use more "
+                "data, fewer columns or a larger epsilon, and check the target's schema",
+                UserWarning,
+                stacklevel=3,
+            )
+        self._set_model(schema, *solver.compute_model(state))
+        self.n_iter_, self.environment_ = state.n_iter, describe_environment()
+        guarantee = {"epsilon": float(self.epsilon), "delta": table._delta, "rho": fit.rho}
+        self.privacy_ = Bunch(**guarantee, unit=table._unit, fit=fit.number)
+
+    def _set_model(self, schema: Schema, features: Features, coef: Array, intercept: float) -> None:
+        *names, target = schema
+        self._columns = {name: schema[name] for name in names}
+        self._target_name, self._target, self._features = target, schema[target], features
+        self.feature_names_in_, self.n_features_in_ = np.array(names, object), len(names)
+        self.coef_: Any = coef
+        self.intercept_: Any = intercept
+        if isinstance(self._target, Categories):
+            self.coef_, self.intercept_ = coef[None], np.array([intercept])
+            is_numeric = not any(isinstance(label, str) for label in self._target.values)
+            self.classes_ = np.array(self._target.values, None if is_numeric else object)
+
+    @property
+    def terms_(self) -> list[str]:
+        """The name of each term, such as "clip(age, 40, 65)", "ward=A" or "age is missing"."""
+        check_is_fitted(self)
+        columns, terms = [*self._columns.items()], []
+        for j, low, high, _, _ in self._features:
+            name, column = columns[j]
+            if math.isnan(low):
+                terms.append(f"{name} is missing")
+            elif isinstance(column, Categories):
+                terms.append(f"{name}={column.values[int(low)]}")
+            else:
+                terms.append(f"clip({name}, {low:.6g}, {high:.6g})")
+        return terms
+
+    def _predict(self, X: Any, finish: Callable[[Array], Any]) -> Any:
+        """Apply ``finish`` to the raw predictions, lazily unless X is in memory."""
+        frame = open_rows(X, reads_files=True).X
+        if not ((is_frame(frame) or is_dask_frame(frame)) and frame.ndim == 2):
+            raise DataError(
+                f"X must be a DataFrame of raw rows, found {type(frame).__name__}: pass one with "
+                f"the columns {[*self._columns]}"
+            )
+        frame = select_columns(frame, [*self._columns], "X")
+        model = self._columns, self._features, np.ravel(self.coef_), np.ravel(self.intercept_)
+        predict = partial(_predict_rows, *model, finish)
+        if is_frame(frame):
+            return predict(frame)
+        meta = predict(frame._meta)
+        columns = range(meta.shape[1] if meta.ndim == 2 else 1)
+        encoding = FrameEncoding(frame, predict, columns, meta.dtype, 8 * len(columns), meta=meta)
+        return as_predictions(EncodedRows.of_frame(encoding), self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A callback may have recorded the events of the fit, which are confidential.
+        return {**super().__getstate__(), "callbacks": ()}
+
+    def _state(self) -> dict[str, Any]:
+        return super()._state() | {
+            "schema": format_schema(self._columns | {self._target_name: self._target}),
+            "target": self._target_name,
+            "terms": np.array(astuple(self._features)),
+            "privacy": dict(self.privacy_),
+        }
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        super()._restore(state)
+        given, terms, coef = parse_schema(state["schema"]), state["terms"], np.ravel(self.coef_)
+        schema = {name: given[name] for name in (*self.feature_names_in_, state["target"])}
+        schema[state["target"]] = self._check_target(state["target"], schema[state["target"]])
+        check_arrays(np.float64, (5, len(coef)), terms=terms)
+        require(coef.dtype == np.float64 and np.size(self.intercept_) == 1, "coef")
+        require(np.isin(terms[0], range(len(schema) - 1)).all(), "terms")
+        self._set_model(schema, Features(*terms), coef, float(np.ravel(self.intercept_)[0]))
+        self.privacy_ = Bunch(**state["privacy"])
+
+
+@with_parameters
+class LogisticRegression(ClassifierMixin, PrivateModel):
+    """Differentially private logistic regression of two classes, on the raw columns of a table.
+
+    Attributes
+    ----------
+    classes_ : ndarray of shape (2,)
+        The target's categories in the schema, sorted.
+    coef_ : ndarray of shape (1, d)
+        The change in the log-odds of the second class per unit of each of `terms_`.
+    intercept_ : ndarray of shape (1,)
+
+    Notes
+    -----
+    This is gradient descent with clipped gradients (Abadi et al. 2016) on whitened features. All
+    sums get discrete Gaussian noise (Canonne, Kamath & Steinke 2020). The coefficients get an L2
+    penalty that grows with the noise, and rows with outlying features are down-weighted.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> from dask_dml import privacy
+    >>> patients = pd.DataFrame({"age": [30, 80] * 1000, "died": [False, True] * 1000})
+    >>> schema = {"age": (0, 120), "died": [False, True]}
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     table = privacy.PrivateTable(patients, schema, ledger=f"{folder}/ledger", epsilon=3.0)
+    ...     model = privacy.LogisticRegression(epsilon=2.0).fit(table, "died")
+    >>> model.predict(pd.DataFrame({"age": [30, 80]})).tolist()
+    [False, True]
+    >>> model.privacy_.epsilon, model.privacy_.delta
+    (2.0, 1e-06)
+    """
+
+    def _check_target(self, name: str, target: Column) -> Column:
+        if not (isinstance(target, Categories) and len(target.values) == 2):
+            raise IncompatibleError(
+                f"privacy.LogisticRegression needs a target of two categories, but {name!r} has "
+                f"{format_schema({name: target})[name]!r:.80}: add a column of two classes with a "
+                "schema like [False, True], or use privacy.LinearRegression for a number"
+            )
+        return Categories(sorted(target.values, key=lambda label: (isinstance(label, str), label)))
+
+    def decision_function(self, X: Any) -> Any:
+        """Return the log-odds of the second class, shape (n,); see `predict` for X."""
+        check_is_fitted(self)
+        return self._predict(X, np.asarray)
+
+    def predict_proba(self, X: Any) -> Any:
+        """Return the probabilities of `classes_`, shape (n, 2); see `predict` for X."""
+        check_is_fitted(self)
+        return self._predict(X, _to_probabilities)
+
+    def predict(self, X: Any) -> Any:
+        """Return the more probable class of each row.
+
+        Parameters
+        ----------
+        X : DataFrame, or the path of table files
+            Raw rows with the columns `feature_names_in_`. Other columns are ignored.
+
+        Returns
+        -------
+        ndarray of shape (n,), or a dask Series that is aligned with a lazy X
+        """
+        check_is_fitted(self)
+        return self._predict(X, partial(_to_classes, self.classes_))
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
+        """Return the accuracy, without any noise. y may be the name of a column."""
+        X, y = open_with_target(X, y)
+        return float(accuracy_score(y, self.predict(X), sample_weight=sample_weight))
+
+
+@with_parameters
+class LinearRegression(RegressorMixin, PrivateModel):
+    """Differentially private least squares, on the raw columns of a table.
+
+    Attributes
+    ----------
+    coef_ : ndarray of shape (d,)
+        The change in the prediction per unit of each of `terms_`.
+    intercept_ : float
+
+    Notes
+    -----
+    The method is that of `privacy.LogisticRegression`. Since gradients are clipped, the largest
+    residuals count less than in least squares. Predictions are clipped to the target's range.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> from dask_dml import privacy
+    >>> stays = pd.DataFrame({"ward": ["A", "B"] * 5000, "days": [3, 8] * 5000})
+    >>> schema = {"ward": ["A", "B"], "days": (0, 30)}
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     table = privacy.PrivateTable(stays, schema, ledger=f"{folder}/ledger", epsilon=3.0)
+    ...     model = privacy.LinearRegression(epsilon=1.0).fit(table, "days")
+    >>> model.predict(stays.head(2)).round().tolist()
+    [3.0, 8.0]
+    """
+
+    def _check_target(self, name: str, target: Column) -> Column:
+        if not isinstance(target, Range):
+            raise IncompatibleError(
+                f"privacy.LinearRegression needs a numeric target, but {name!r} has categories: "
+                "give it a range (low, high) in the schema, or use privacy.LogisticRegression"
+            )
+        return target
+
+    def predict(self, X: Any) -> Any:
+        """Return the prediction for each row.
+
+        Parameters
+        ----------
+        X : DataFrame, or the path of table files
+            Raw rows with the columns `feature_names_in_`. Other columns are ignored.
+
+        Returns
+        -------
+        ndarray of float64 and shape (n,), or a dask Series that is aligned with a lazy X
+        """
+        check_is_fitted(self)
+        assert isinstance(self._target, Range)
+        return self._predict(X, partial(np.clip, a_min=self._target.low, a_max=self._target.high))
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
+        """Return R², without any noise. y may be the name of a column."""
+        X, y = open_with_target(X, y)
+        return float(r2_score(y, self.predict(X), sample_weight=sample_weight))
+
+
+def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRegression:
+    """Rebuild a model from the answers in a table's ledger, for free and without reading any row.
+
+    Parameters
+    ----------
+    table : PrivateTable
+        Its files need not exist any more.
+    fit : int
+        The number of the fit in `PrivateTable.fits`. The default is the last one.
+
+    Returns
+    -------
+    LogisticRegression or LinearRegression
+        On the same kind of machine, it is bit-for-bit identical to the model that was fitted.
+
+    Raises
+    ------
+    IncompatibleError
+        If there is no such fit, or it was interrupted.
+    LedgerError
+        If the ledger is damaged, or the fit was made by another version of the solver.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> from dask_dml import privacy
+    >>> patients = pd.DataFrame({"age": [30, 80] * 1000, "died": [False, True] * 1000})
+    >>> schema = {"age": (0, 120), "died": [False, True]}
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     table = privacy.PrivateTable(patients, schema, ledger=f"{folder}/ledger", epsilon=1.0)
+    ...     model = privacy.LogisticRegression(epsilon=1.0).fit(table, "died")
+    ...     again = privacy.rebuild(table)
+    >>> again.coef_.tolist() == model.coef_.tolist()
+    True
+    """
+    fits = table._ledger.list_fits()
+    if not (isinstance(fit, int | np.integer) and -len(fits) <= fit < len(fits)):
+        raise IncompatibleError(f"fit must be one of the {len(fits)} in table.fits, found {fit!r}")
+    chosen = fits[fit]
+    if (version := chosen.description["version"]) != VERSION:
+        raise LedgerError(
+            f"fit {fit} was made by version {version} of the private solver, and this is version "
+            f"{VERSION}: rebuild it with the release of dask_dml that fitted it"
+        )
+    is_logistic = chosen.description["estimator"] == "LogisticRegression"
+    kind = LogisticRegression if is_logistic else LinearRegression
+    model = kind(epsilon=chosen.description["epsilon"], effects=chosen.description["effects"])
+    model._solve(table, chosen, Gate(None, table._ledger, chosen.number), "", ())
+    return model
+
+
+def _predict_rows(
+    schema: Schema,
+    features: Features,
+    coef: Array,
+    intercept: Array,
+    finish: Callable[[Array], Any],
+    frame: pd.DataFrame,
+) -> Any:
+    X = encode_rows(schema, frame)
+    batches = np.array_split(X, 1 + len(X) * len(features) // 1_000_000)
+    return finish(np.concatenate([features.compute(rows) @ coef for rows in batches]) + intercept)
+
+
+def _to_probabilities(scores: Array) -> Array:
+    return np.column_stack([expit(-scores), expit(scores)])
+
+
+def _to_classes(classes: Any, scores: Array) -> Any:
+    return classes[(scores > 0.0).astype(np.intp)]

@@ -1,0 +1,64 @@
+"""Reads table files so that no row affects how another is read.
+
+`read_frame` infers encodings, column types and the types of Hive partitions from all rows, so it is
+not used. Here, CSV fields and folder names stay text, and each Parquet file keeps its own types.
+We assume that CSV files are well-formed: a stray quotation mark can join several lines into a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+from dask.delayed import delayed
+
+from dask_dml._data.compute import run
+from dask_dml._data.io import csv
+from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, arrow, list_files
+from dask_dml._data.io.read_frame import scan_parquet
+from dask_dml._utils.paths import as_local_path
+from dask_dml.errors import IngestError
+
+
+def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Any]:
+    """Return a Delayed frame for each part of the files, with those of ``names`` that it has."""
+    kind, listed = list_files(paths, None)
+    if kind == "svmlight":
+        raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
+    # The rows of a file that two patterns match would otherwise count twice.
+    files = {_identify(file): file for file in listed}.values()
+    split, read = (_split_csv, _read_csv) if kind == "csv" else (_split_parquet, _read_parquet)
+    parts = run([delayed(split, pure=False)(file) for file in files], is_local=False)
+    return [delayed(read, pure=False)(part, names) for of_file in parts for part in of_file]
+
+
+def _identify(file: File) -> str | Path:
+    path = as_local_path(file.url)
+    return file.url if path is None else path.resolve()
+
+
+def _split_csv(file: File) -> list[Any]:
+    return csv.scan_file(file, CsvOptions(encoding="utf-8"), ())[0]
+
+
+def _read_csv(part: Any, names: Sequence[str]) -> pd.DataFrame:
+    present = [name for name in names if name in part.names or name in part.file.folders]
+    return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), {})
+
+
+def _split_parquet(file: File) -> list[Any]:
+    return scan_parquet(file)[0]
+
+
+def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:
+    file, groups, _ = part
+    with file.open() as stream:
+        reader = arrow("parquet").ParquetFile(stream)
+        present = [name for name in names if name in reader.schema_arrow.names]
+        table = reader.read_row_groups(groups, columns=present, use_threads=False)
+    frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)
+    for name in file.folders.keys() - present:
+        frame[name] = file.folders[name]
+    return frame

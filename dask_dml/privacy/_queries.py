@@ -1,0 +1,224 @@
+"""The only computations on confidential rows: four sums of integers, and one cached step.
+
+A row of ``block.X`` holds the encoded columns, then the target, and then a weight, which is 1 / k
+for a person with k rows. Whatever its values, the row adds a vector whose Euclidean norm is at most
+``floor(SENSITIVITY * weight)``. The floor absorbs the rounding of 1 / k, so adding or removing a
+person moves a sum by at most `SENSITIVITY`.
+
+All dot products are of integers. The largest is below 2**9 * 2**21 * 2**21, and a batch of rows
+sums to at most 2**12 * 2**28. They are therefore exact in float64, and a row's result cannot depend
+on the rows around it, as the rounding of BLAS otherwise does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.special import expit
+
+from dask_dml._engine.query import Block, Query, Step
+from dask_dml._utils.typing import Array
+from dask_dml.privacy._features import MAX_FEATURES, Features
+
+Sums: TypeAlias = NDArray[np.int64]
+
+SENSITIVITY = 2**28  # The sums of up to 2**34 people fit in int64, with room for the noise.
+_BATCH_ROWS = 2**12
+_TARGET, _WEIGHT = -2, -1  # columns of a block
+# Fixed-point scales: the integers that stand for 1 in features and in coefficients.
+_FEATURE_SCALE, _COEF_SCALE = 2**10, 2**16
+# The largest magnitudes of a standardised feature, a coefficient and a cached value.
+_MAX_STANDARDISED, _MAX_COEF, _MAX_INT16 = 2**21, 2**26, 2**15 - 1
+# In `Moments`, a row z adds 17 z_i^2 on the diagonal and 24 z_i z_j above it. Since 24^2 is less
+# than 2 * 17^2, the norm of all these is at most 17 |z|^2.
+_DIAGONAL, _OFF_DIAGONAL = 17, 24
+_MAX_ROW_NORM = math.isqrt(SENSITIVITY // _DIAGONAL)
+# The edges of the histogram of gradient norms.
+NORM_EDGES = 2.0 ** np.arange(-12.0, 8.0, 0.5)
+
+
+def _quantise(values: Any, limit: Any) -> Array:
+    """Round to integers of magnitude at most ``limit``. NaN becomes 0."""
+    rounded: Array = np.rint(np.clip(np.nan_to_num(values), -np.floor(limit), np.floor(limit)))
+    return rounded
+
+
+def _sum_squares(rows: Array) -> Array:
+    squares: Array = np.einsum("ij,ij->i", rows, rows)
+    return squares
+
+
+def _standardise(features: Features, X: Array) -> Array:
+    if len(features) > MAX_FEATURES:
+        raise ValueError(f"dot products are exact for at most {MAX_FEATURES} features")
+    return _quantise(features.standardise(X) * _FEATURE_SCALE, _MAX_STANDARDISED)
+
+
+def _count(values: Array, edges: Array, weight: Array, scale: int) -> Array:
+    """Add ``scale * weight`` to one bin for each value. Missing values get an extra, last bin."""
+    # With unsorted edges, NumPy's answer for a value would depend on the values before it.
+    bins = np.where(np.isnan(values), len(edges) + 1, np.searchsorted(np.sort(edges), values))
+    return np.asarray(np.bincount(bins, np.floor(scale * weight), len(edges) + 2), np.float64)
+
+
+@dataclass(frozen=True)
+class BoundedQuery(Query[Sums]):
+    """A sum with the sensitivity `SENSITIVITY`, to be released at the zCDP cost ``rho``."""
+
+    rho: float
+
+    @property
+    def noise_std(self) -> float:
+        """The standard deviation of the noise that `rho` pays for."""
+        return SENSITIVITY / math.sqrt(2.0 * self.rho)
+
+    def __call__(self, block: Block) -> Sums:
+        starts = range(0, len(block.X), _BATCH_ROWS)
+        with np.errstate(all="ignore"):  # A warning would depend on a confidential value.
+            sums = [self._sum(block, slice(at, at + _BATCH_ROWS)) for at in starts]
+        total: Sums = np.sum(np.array(sums).astype(np.int64), axis=0)
+        return total
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        raise NotImplementedError
+
+
+@dataclass(frozen=True)
+class Histograms(BoundedQuery):
+    """A histogram of each of some columns."""
+
+    columns: Sequence[int]
+    edges: Sequence[Array]
+
+    @property
+    def scale(self) -> int:
+        """What one person adds to each histogram."""
+        return math.isqrt(SENSITIVITY**2 // len(self.columns))
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        values, weight = block.X[rows].T, block.X[rows, _WEIGHT]
+        pairs = zip(self.columns, self.edges, strict=True)
+        return np.concatenate([_count(values[j], edges, weight, self.scale) for j, edges in pairs])
+
+    def read(self, answer: Sums) -> list[Array]:
+        """Return the number of people in each bin of each histogram."""
+        return np.split(answer / self.scale, np.cumsum([len(each) + 2 for each in self.edges])[:-1])
+
+
+@dataclass(frozen=True)
+class Moments(BoundedQuery):
+    """The upper triangle of Z'Z, for standardised rows that are clipped to the norm ``radius``."""
+
+    features: Features
+    radius: float
+
+    @property
+    def scale(self) -> float:
+        """The integer that stands for 1 off the diagonal."""
+        return _OFF_DIAGONAL * (_MAX_ROW_NORM / self.radius) ** 2
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        Z, weight = _standardise(self.features, block.X[rows]), block.X[rows, _WEIGHT]
+        norms = np.maximum(np.sqrt(_sum_squares(Z)), self.radius * _FEATURE_SCALE)
+        Z = np.trunc(Z * np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)[:, None])
+        # This enforces the bound, however the scaling above was rounded.
+        Z[_DIAGONAL * _sum_squares(Z) > SENSITIVITY * weight] = 0.0
+        products: Array = (Z.T @ Z) * np.where(np.eye(Z.shape[1]), _DIAGONAL, _OFF_DIAGONAL)
+        return products[np.triu_indices(Z.shape[1])]
+
+    def read(self, answer: Sums) -> Array:
+        """Return the symmetric matrix."""
+        upper = np.zeros((len(self.features) + 1,) * 2)
+        upper[np.triu_indices(len(upper))] = answer / self.scale
+        return np.where(np.eye(len(upper)), upper * (_OFF_DIAGONAL / _DIAGONAL), upper + upper.T)
+
+
+@dataclass(frozen=True)
+class Whiten(Step):
+    """Caches, as int16, the rows of `Moments` multiplied by a matrix, and how much they shrank.
+
+    `Moments` shrinks a row z by the factor min(1, radius / |z|). The loss weights the row by the
+    square of that factor, so that the moments describe its Hessian.
+    """
+
+    features: Features
+    radius: float
+    matrix: Array
+
+    name = "whitened"
+
+    def __call__(self, block: Block) -> NDArray[np.int16]:
+        matrix = _quantise(self.matrix * _COEF_SCALE, _MAX_COEF)
+        cached = np.empty((len(block.X), matrix.shape[1] + 1), np.int16)
+        with np.errstate(all="ignore"):
+            for at in range(0, len(cached), _BATCH_ROWS):
+                rows = slice(at, at + _BATCH_ROWS)
+                Z = _standardise(self.features, block.X[rows])
+                factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
+                cached[rows, -1] = _quantise(factors * _MAX_INT16, _MAX_INT16)
+                Z = _quantise(Z * (cached[rows, -1:] / _MAX_INT16), _MAX_INT16)
+                cached[rows, :-1] = _quantise(Z @ matrix / _COEF_SCALE, _MAX_INT16)
+        return cached
+
+
+@dataclass(frozen=True)
+class Iterate:
+    """A model of the whitened features, which predicts ``(y - y_center) / y_scale``."""
+
+    coef: Array
+    is_logistic: bool
+    y_center: float
+    y_scale: float
+
+    def evaluate(self, block: Block, rows: slice) -> tuple[Array, Array, Array]:
+        """Return the cached rows, an integer above the norm of each, and the shrunken residuals."""
+        cached = block.kept[Whiten.name][rows]
+        U, factors = cached[:, :-1].astype(np.float64), cached[:, -1] / _MAX_INT16
+        coef = _quantise(self.coef * _COEF_SCALE, _MAX_COEF)
+        scores = U @ coef / (_FEATURE_SCALE * _COEF_SCALE) / factors
+        y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale
+        norms = np.floor(np.sqrt(_sum_squares(U))) + 1.0
+        return U, norms, factors * (y - (expit(scores) if self.is_logistic else scores))
+
+
+@dataclass(frozen=True)
+class GradientNorms(BoundedQuery):
+    """A histogram of the norms of the rows' gradients, which guides their clipping."""
+
+    iterate: Iterate
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        _, norms, residuals = self.iterate.evaluate(block, rows)
+        weight = block.X[rows, _WEIGHT]
+        return _count(np.abs(residuals) * norms / _FEATURE_SCALE, NORM_EDGES, weight, SENSITIVITY)
+
+
+@dataclass(frozen=True)
+class Gradient(BoundedQuery):
+    """The sum of the rows' negative gradients, each clipped to the norm ``clip_norm``."""
+
+    iterate: Iterate
+    clip_norm: float
+
+    @property
+    def order(self) -> int:
+        return 1
+
+    def _sum(self, block: Block, rows: slice) -> Array:
+        U, norms, residuals = self.iterate.evaluate(block, rows)
+        max_norms = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
+        multipliers = residuals * max_norms / (self.clip_norm * _FEATURE_SCALE)
+        # A row u adds m u. Limiting |m| to max_norm // |u| is what clips the gradient.
+        return _quantise(multipliers, max_norms // norms) @ U
+
+    def read(self, answer: Sums) -> Array:
+        """Convert the fixed-point sum back to a gradient."""
+        return answer.astype(np.float64) * (self.clip_norm / SENSITIVITY)
+
+
+QUERIES = (Histograms, Moments, GradientNorms, Gradient)

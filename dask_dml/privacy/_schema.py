@@ -1,0 +1,182 @@
+"""The public schema of a table, which turns raw values into bounded numbers.
+
+A value is encoded without looking at any other value, and no value raises an error or a warning.
+The converters in `_data.dtypes` are not used, because they infer formats from whole columns.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from numbers import Real
+from typing import Any, TypeAlias
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from dask_dml._data.columns.parse_text import (
+    BOOLEANS,
+    FALSE,
+    MISSING_MARKS,
+    TRUE,
+    NumberFormat,
+    read_number,
+)
+from dask_dml._data.dtypes import category_name, is_missing_value, plain_name, value_type
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError, IncompatibleError
+
+_BOOLEAN_SPELLINGS = ([*FALSE, "0"], [*TRUE, "1"])
+
+
+@dataclass(frozen=True)
+class Range:
+    """A numeric column. Values are clipped to the range, and anything else is missing."""
+
+    low: float
+    high: float
+
+    def encode(self, column: pd.Series[Any]) -> Array:
+        """Return the clipped values, with NaN for missing ones."""
+        if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf":
+            with np.errstate(all="ignore"):
+                numbers = column.to_numpy(np.float64) + 0.0  # The addition quiets a signalling NaN.
+        else:
+            numbers = _map_values(column, _read_number, np.float64)
+        return np.clip(numbers, self.low, self.high)
+
+
+@dataclass(frozen=True)
+class Categories:
+    """A categorical column. Values that are not among the categories are missing."""
+
+    values: Sequence[Any]
+
+    @cached_property
+    def codes(self) -> dict[str, int]:
+        """Map the names of the categories, and other spellings of booleans, to their indices."""
+        codes = {_canonical_name(value): code for code, value in enumerate(self.values)}
+        for spellings in _BOOLEAN_SPELLINGS:
+            if len(matches := [codes[name] for name in spellings if name in codes]) == 1:
+                codes |= dict.fromkeys(spellings, matches[0])
+        return codes
+
+    def get_code(self, value: Any) -> float:
+        """Return the index of a value's category, or NaN if it has none."""
+        name = _canonical_name(value)
+        with suppress(ValueError):
+            name = name if name in self.codes else plain_name(name)  # such as "1.5" for "1.50"
+        return self.codes.get(name, math.nan)
+
+    def encode(self, column: pd.Series[Any]) -> Array:
+        """Return the code of each value."""
+        return _map_values(column, self.get_code, np.float64)
+
+
+Column: TypeAlias = Range | Categories
+Schema: TypeAlias = Mapping[str, Column]
+
+
+def parse_schema(given: Any) -> Schema:
+    """Check the user's schema, in which a tuple is a range and a list holds categories."""
+    if not (isinstance(given, Mapping) and given and all(isinstance(name, str) for name in given)):
+        raise IncompatibleError(
+            f"schema must map column names to ranges or categories, found {given!r:.80}: write it "
+            "like {'age': (0, 120), 'ward': ['A', 'B']}"
+        )
+    return {name: _parse_column(name, entry) for name, entry in given.items()}
+
+
+def _parse_column(name: str, entry: Any) -> Column:
+    if isinstance(entry, tuple) and len(entry) == 2 and all(isinstance(v, Real) for v in entry):
+        magnitude = max(abs(entry[0]), abs(entry[1]))
+        # Squares must be finite, and float64 must be able to divide the range into many bins.
+        if 1e-100 < magnitude < 1e100 and entry[1] - entry[0] > 1e-10 * magnitude:
+            return Range(float(entry[0]), float(entry[1]))
+    elif isinstance(entry, list | range):
+        values = [value.item() if isinstance(value, np.generic) else value for value in entry]
+        names = {_canonical_name(value) for value in values if isinstance(value, str | int | float)}
+        if 0 < len(values) == len(names - {""}):
+            return Categories(values)
+    raise IncompatibleError(
+        f"column {name!r} has no usable range or categories in the schema, found {entry!r:.80}: "
+        "give a tuple (low, high) of finite numbers, or a list of distinct strings, numbers or "
+        "booleans without missing values. Take them from public knowledge, never from the data"
+    )
+
+
+def format_schema(schema: Schema) -> dict[str, Any]:
+    """Return a schema in the form that `parse_schema` takes."""
+    return {
+        name: (column.low, column.high) if isinstance(column, Range) else [*column.values]
+        for name, column in schema.items()
+    }
+
+
+def select_columns(frame: Any, names: Sequence[str], argument: str) -> Any:
+    """Return some columns of a pandas or Dask DataFrame, checking only their names and dtypes."""
+    for name in names:
+        if (n_matches := [*frame.columns].count(name)) != 1:
+            raise DataError(
+                f"{argument} must have one column {name!r}, but has {n_matches}: rename a column, "
+                "or call reset_index() if this is the index"
+            )
+        if value_type(frame[name].dtype).kind in "mM":
+            raise DataError(
+                f"column {name!r} of {argument} holds dates or durations: replace it with numbers, "
+                "such as the year or a count of days, and give their range in the schema"
+            )
+    return frame[[*names]]
+
+
+def encode_rows(schema: Schema, frame: pd.DataFrame) -> Array:
+    """Return the columns of the schema as a matrix of shape (n, len(schema))."""
+    return np.column_stack([column.encode(frame[name]) for name, column in schema.items()])
+
+
+def read_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
+    """Return ids as strings, with None for missing ones."""
+    largest = 2.0**24 if getattr(column.dtype, "itemsize", 8) == 4 else 2.0**53
+
+    def read(value: Any) -> str | None:
+        if isinstance(value, float | np.floating) and math.fabs(value) >= largest:
+            return None  # Several people's ids may have been rounded to this one.
+        name = _canonical_name(value)
+        # pandas would confuse strings with null characters, and Arrow refuses lone surrogates.
+        return None if name in MISSING_MARKS else ascii(name)
+
+    return _map_values(column, read, np.object_)
+
+
+def _map_values(column: pd.Series[Any], function: Callable[[Any], Any], dtype: Any) -> NDArray[Any]:
+    if column.dtype == object or getattr(column.dtype, "storage", "") == "python":
+        # `factorize` would merge values such as 1 and True, and keep whichever comes first.
+        return np.fromiter(map(function, column), dtype, len(column))
+    codes, distinct = pd.factorize(column)
+    results: NDArray[Any] = np.fromiter(map(function, [*distinct, None]), dtype)
+    return results[codes]
+
+
+def _read_number(value: Any) -> float:
+    if isinstance(value, str):
+        value = BOOLEANS.get(value, value)
+    # NumPy warns when it converts a complex number, and converts some dates to their ticks.
+    if not isinstance(value, np.complexfloating | np.datetime64 | np.timedelta64 | np.ndarray):
+        with suppress(ArithmeticError, TypeError, ValueError):
+            return float(value)
+    with suppress(ValueError):
+        return read_number(value, NumberFormat()) if isinstance(value, str) else math.nan
+    return math.nan
+
+
+def _canonical_name(value: Any) -> str:
+    """Return one name for 3, 3.0, "3" and "3.0", or "" for a missing value."""
+    with suppress(ArithmeticError, ValueError):
+        if not is_missing_value(value):
+            name = category_name(value).strip()
+            return name[:-2] if name.endswith(".0") and name[:-2].lstrip("-").isdecimal() else name
+    return ""

@@ -1,0 +1,251 @@
+"""The solver of the private models, which sees nothing but noisy sums.
+
+It spends its budget in a fixed number of rounds:
+
+1. Histograms locate the values within the schema's ranges, and determine the features.
+2. The second moments of the features give a matrix that whitens them.
+3. Accelerated gradient descent runs on clipped gradients, and its iterates are averaged.
+
+The constants were chosen on 22 public tables. A fault here can cost accuracy, but not privacy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from dask_dml._engine.query import Query, Step
+from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
+from dask_dml._utils.typing import Array
+from dask_dml.privacy._features import (
+    MAX_FEATURES,
+    MAX_PIECES,
+    Features,
+    NoisyHistogram,
+    choose_features,
+)
+from dask_dml.privacy._queries import (
+    NORM_EDGES,
+    BoundedQuery,
+    Gradient,
+    GradientNorms,
+    Histograms,
+    Iterate,
+    Moments,
+    Sums,
+    Whiten,
+)
+from dask_dml.privacy._schema import Categories, Column, Range
+
+# Raise this with any change that gives the answers in existing ledgers another meaning.
+VERSION = 1
+
+# A plan lists the stage of each round, and its share of the budget.
+_SETUP = [("count", 2.0), ("locate", 3.0), ("locate", 3.0), ("describe", 7.0), ("whiten", 10.0)]
+_STEP, _CLIP = [("descend", 2.5)], [("clip", 0.5)]
+_LOGISTIC_PLAN = _SETUP + _STEP * 30
+# The residuals of a regression have no natural size, so it measures them as they shrink.
+_REGRESSION_PLAN = _SETUP + (_CLIP + _STEP * 5) * 3 + _STEP * 15
+_N_AVERAGED = 20
+_MOMENTUM = 0.7
+_SHORT_REACH, _LONG_REACH = 8, 1000  # see `Features.limit`
+
+
+@dataclass(frozen=True, kw_only=True)
+class PrivateState(State):
+    """What the rounds so far have revealed. `n_iter` is the number of those rounds."""
+
+    value: float = math.nan  # The objective is never released.
+    n_people: float = 0.0
+    y_mean: float = 0.0
+    y_std: float = 1.0
+    edges: Sequence[Array] = ()  # of the next histogram of each column, including the target
+    features: Any = None
+    mean_squared_norm: float = 1.0  # of the standardised rows
+    whiten: Any = None
+    # The following refer to the whitened features, whose rows have a mean squared norm of 1.
+    moments: Any = None  # their second moments
+    median_norm: float = 1.0  # of the rows' gradients, in a regression
+    penalty: Any = None  # the matrix of an L2 penalty towards the intercept-only model
+    preconditioner: Any = None  # the inverse of a generous estimate of the Hessian
+    clip_norm: float = 0.9
+    iterates: Sequence[Array] = ()  # the coefficients after each step
+
+
+class PrivateSolver(Solver[PrivateState]):
+    """Fits a logistic regression if ``target`` has two categories, and otherwise least squares."""
+
+    def __init__(
+        self, columns: Sequence[Column], target: Column, rho: float, is_piecewise: bool
+    ) -> None:
+        self._columns, self._is_piecewise = [*columns, target], is_piecewise
+        self._is_logistic = isinstance(target, Categories)
+        self._plan = _LOGISTIC_PLAN if self._is_logistic else _REGRESSION_PLAN
+        if not any(isinstance(column, Range) for column in self._columns):
+            self._plan = [(stage, share) for stage, share in self._plan if stage != "locate"]
+        self.n_rounds = len(self._plan)
+        self._rho = rho * (1.0 - 1e-9)  # The margin is for OpenDP, which rounds costs upwards.
+
+    def start(self) -> PrivateState:
+        return PrivateState(edges=self._make_edges(1))
+
+    def steps(self, state: PrivateState) -> Sequence[Step]:
+        return [] if state.whiten is None else [state.whiten]
+
+    def ask(self, state: PrivateState) -> BoundedQuery:
+        stage, share = self._plan[state.n_iter]
+        rho = self._rho * share / sum(each for _, each in self._plan)
+        if stage == "whiten":
+            squared_radius = state.mean_squared_norm * (2.0 if self._is_logistic else 1.0)
+            return Moments(rho, state.features, math.sqrt(squared_radius))
+        if stage == "clip":
+            return GradientNorms(rho, self._look_ahead(state))
+        if stage == "descend":
+            return Gradient(rho, self._look_ahead(state), state.clip_norm)
+        chosen = [*range(len(self._columns))]
+        if stage == "count":
+            chosen = chosen[-1:]
+        elif stage == "locate":
+            chosen = [j for j in chosen if isinstance(self._columns[j], Range)]
+        return Histograms(rho, chosen, [state.edges[j][1:-1] for j in chosen])
+
+    def tell(self, state: PrivateState, query: Query[Any], answer: Sums) -> PrivateState:
+        updates: dict[str, Callable[..., PrivateState]] = {
+            "count": self._count,
+            "locate": self._locate,
+            "describe": self._describe,
+            "whiten": self._whiten,
+            "clip": self._clip,
+            "descend": self._descend,
+        }
+        stage, n_iter = self._plan[state.n_iter][0], state.n_iter + 1
+        state = updates[stage](state, query, answer)
+        return replace(state, n_iter=n_iter, reason=ALL_ROUNDS if n_iter == self.n_rounds else "")
+
+    def compute_model(self, state: PrivateState) -> tuple[Features, Array, float]:
+        """Return the features, their coefficients in their own units, and the intercept."""
+        mean, features = np.mean(state.iterates[-_N_AVERAGED:], axis=0), state.features
+        # In a skewed table, a few extreme rows decide the squared error. It pays to extrapolate to
+        # them only if the predictions vary far more than the residuals, which the gradients show.
+        if mean @ state.moments @ mean < 10.0 * state.median_norm**2:
+            features = features.limit(_SHORT_REACH)
+        weights, iterate = state.whiten.matrix @ mean, self._look_ahead(state)
+        coef = iterate.y_scale * weights[1:] / features.scale
+        at_mean = iterate.y_center + iterate.y_scale * weights[0]
+        return features, coef, float(at_mean - coef @ features.mean)
+
+    def _make_edges(self, n_bins: int) -> list[Array]:
+        return [
+            np.linspace(column.low, column.high, n_bins + 1)
+            if isinstance(column, Range)
+            else np.arange(-0.5, len(column.values), dtype=np.float64)
+            for column in self._columns
+        ]
+
+    def _denoise(
+        self, state: PrivateState, query: Histograms, answer: Sums
+    ) -> list[NoisyHistogram]:
+        std = query.noise_std / query.scale / state.n_people
+        return [
+            NoisyHistogram.denoise(self._columns[j], state.edges[j], counts / state.n_people, std)
+            for j, counts in zip(query.columns, query.read(answer), strict=True)
+        ]
+
+    def _look_ahead(self, state: PrivateState) -> Iterate:
+        coef = state.iterates[-1] + _MOMENTUM * (state.iterates[-1] - state.iterates[-2])
+        scaling = (0.0, 1.0) if self._is_logistic else (state.y_mean, state.y_std)
+        return Iterate(coef, self._is_logistic, *scaling)
+
+    # -- what each stage adds to the state ----------------------------------------------------
+
+    def _count(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+        counts = query.read(answer)[0][:-1]
+        n_people = max(float(counts.sum()), 10.0)
+        n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
+        rate = float(np.clip(counts[-1] / n_people, 0.01, 0.99))  # A regression replaces it later.
+        return replace(
+            state,
+            n_people=n_people,
+            y_mean=rate,
+            y_std=math.sqrt(rate * (1.0 - rate)),
+            edges=self._make_edges(int(n_bins)),
+        )
+
+    def _locate(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+        edges = [*state.edges]
+        for j, histogram in zip(query.columns, self._denoise(state, query, answer), strict=True):
+            edges[j] = histogram.refine()
+        return replace(state, edges=edges)
+
+    def _describe(self, state: PrivateState, query: Histograms, answer: Sums) -> PrivateState:
+        *histograms, target = self._denoise(state, query, answer)
+        if not self._is_logistic:
+            y_mean, y_std = target.compute_moments(target.edges[0], target.edges[-1])
+            state = replace(state, y_mean=y_mean, y_std=y_std)
+        n_columns = len(histograms)
+        signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
+        n_pieces = int(max(min(0.7 * math.sqrt(signal), MAX_PIECES, MAX_FEATURES // n_columns), 1))
+        # A classifier follows the tails of a column only as far as the noise permits.
+        reach = min(max(n_pieces, 2), _SHORT_REACH) if self._is_logistic else _LONG_REACH
+        features, mean_squared_norm = choose_features(
+            self._columns[:-1], histograms, n_pieces if self._is_piecewise else 1
+        )
+        return replace(state, features=features.limit(reach), mean_squared_norm=mean_squared_norm)
+
+    def _information(self, state: PrivateState) -> float:
+        """Return roughly what a row tells about its raw prediction; a rare class tells little."""
+        return state.y_std**2 if self._is_logistic else 0.25
+
+    def _whiten(self, state: PrivateState, query: Moments, answer: Sums) -> PrivateState:
+        n = state.n_people
+        values, vectors = np.linalg.eigh(query.read(answer) / n)
+        # Noise alone gives eigenvalues of up to twice this level. It moves a larger eigenvalue t to
+        # t + noise_level^2 / t (the spiked Wigner model), which we solve for t.
+        noise_level = query.noise_std / query.scale / n * math.sqrt(len(values))
+        is_significant = values > 2.0 * noise_level
+        root = np.sqrt(np.maximum(values**2 - 4.0 * noise_level**2, 0.0))
+        values = is_significant * (values + root) / 2.0
+        unexplained = (state.mean_squared_norm - values.sum()) / max((~is_significant).sum(), 1)
+        values[~is_significant] = np.clip(unexplained, noise_level / 10.0, noise_level)
+        bounds = values + 3.0 * noise_level + 1e-3
+        n_effective = (values / bounds).sum()  # the number of directions that the data fills
+        factors = 1.0 / (bounds * n_effective)
+        # The penalty grows in the directions in which the gradients' noise drowns their signal.
+        signal_to_noise = self._rho * n * self._information(state) * values * factors
+        penalty = (0.25 + 0.5 / signal_to_noise) * state.mean_squared_norm * factors
+        curvature = n / n_effective * (0.75 * state.y_std if self._is_logistic else 1.0)
+
+        def from_eigenvalues(eigenvalues: Array) -> Array:
+            # Unlike the eigenvectors, this matrix is almost the same under another LAPACK, so the
+            # recorded answers keep their meaning when a fit is resumed on another machine.
+            matrix: Array = (vectors * eigenvalues) @ vectors.T
+            return matrix
+
+        intercept = math.log(state.y_mean / (1.0 - state.y_mean)) if self._is_logistic else 0.0
+        return replace(
+            state,
+            whiten=Whiten(state.features, query.radius, from_eigenvalues(np.sqrt(factors))),
+            moments=from_eigenvalues(values * factors),
+            penalty=from_eigenvalues(penalty),
+            preconditioner=from_eigenvalues(1.0 / (curvature + penalty)),
+            iterates=[from_eigenvalues(1.0 / np.sqrt(factors))[0] * intercept] * 2,
+        )
+
+    def _clip(self, state: PrivateState, query: GradientNorms, answer: Sums) -> PrivateState:
+        # The clip norm lies a little beyond the last bin that is clearly occupied.
+        occupied = np.flatnonzero(answer[: len(NORM_EDGES)] > 4.0 * query.noise_std)
+        if not len(occupied):
+            return state
+        cumulative = np.cumsum(answer[occupied])
+        median = occupied[np.searchsorted(cumulative, cumulative[-1] / 2.0)]
+        median_norm, largest_norm = NORM_EDGES[[median, occupied[-1]]].tolist()
+        return replace(state, clip_norm=math.sqrt(2.0) * largest_norm, median_norm=median_norm)
+
+    def _descend(self, state: PrivateState, query: Gradient, answer: Sums) -> PrivateState:
+        ahead = query.iterate.coef
+        gradient = state.penalty @ (ahead - state.iterates[0]) - query.read(answer)
+        return replace(state, iterates=[*state.iterates, ahead - state.preconditioner @ gradient])

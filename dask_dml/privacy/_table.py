@@ -1,0 +1,258 @@
+"""`PrivateTable`, which joins a source of rows with its schema and its ledger."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from numbers import Real
+from pathlib import Path
+from typing import Any, NoReturn
+
+import dask
+import dask.array as da
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+from dask.delayed import delayed
+from distributed import Client
+
+from dask_dml._data.block_source import ArraySource, DaskSource, Source
+from dask_dml._data.chunking import choose_grid
+from dask_dml._data.conversion import is_frame, unwrap_array
+from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
+from dask_dml._data.dask_frames import EncodedRows, delayed_partitions, is_dask_frame
+from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
+from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
+from dask_dml.privacy._features import MAX_FEATURES, MAX_PIECES
+from dask_dml.privacy._files import open_partitions
+from dask_dml.privacy._ledger import Ledger
+from dask_dml.privacy._schema import (
+    Range,
+    Schema,
+    encode_rows,
+    format_schema,
+    parse_schema,
+    read_ids,
+    select_columns,
+)
+
+_PERSON = "person"
+_GRID_BYTES = 32 * 8_000_000  # gives blocks of at most 8 MB, which may be sent inside a task
+
+
+class PrivateTable:
+    """A table of personal data with a privacy budget. Only the private models can read it.
+
+    Parameters
+    ----------
+    source : DataFrame, or the path of CSV or Parquet files
+        A pandas, Dask or polars frame, a PyArrow table, or a path, glob, folder or URL, or a list
+        of these. CSV files must be well-formed UTF-8. No row is read until a model is fitted. Do
+        not pass data that was preprocessed with its own statistics, such as an imputed mean.
+    schema : dict
+        Maps each column that models may use, including the target, to a tuple ``(low, high)`` if
+        it is numeric, or to a list of its categories. Other columns are not read. The schema is
+        published with the models, so it must not be derived from the data. Numbers outside their
+        range are clipped, and values that are neither numbers nor categories count as missing.
+    ledger : str or Path
+        The local SQLite file that records what was spent. It is created if it does not exist.
+    epsilon, delta : float
+        The total budget. All models that are ever fitted with this ledger are, taken together,
+        (epsilon, delta)-differentially private. Choose a delta well below 1 / (number of people).
+    unit : str, optional
+        The column that identifies a person. All rows of a person are then protected together, and
+        together have the weight of one row. Rows without an id are left out. By default, each row
+        is protected by itself.
+
+    Raises
+    ------
+    IncompatibleError
+        If an argument is invalid, such as a column without a range.
+    LedgerError
+        If the ledger is damaged, or was made for another source path, schema, unit or budget.
+
+    Notes
+    -----
+    Two tables are neighbours if one has a row, or a person, that the other lacks. Fits compose by
+    zero-concentrated differential privacy (zCDP; Bun & Steinke 2016), so four fits cost only about
+    twice the epsilon of one.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> from dask_dml import privacy
+    >>> patients = pd.DataFrame({"age": [30, 80] * 1000, "died": [False, True] * 1000})
+    >>> schema = {"age": (0, 120), "died": [False, True]}
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     table = privacy.PrivateTable(patients, schema, ledger=f"{folder}/ledger", epsilon=3.0)
+    ...     model = privacy.LogisticRegression(epsilon=1.0).fit(table, "died")
+    ...     print(f"{table.spent_epsilon:.2f} spent, {table.remaining_epsilon:.2f} left")
+    1.00 spent, 2.78 left
+    """
+
+    def __init__(
+        self,
+        source: Any,
+        schema: Mapping[str, Any],
+        *,
+        ledger: str | os.PathLike[str],
+        epsilon: float,
+        delta: float = 1e-6,
+        unit: str | None = None,
+    ) -> None:
+        self._schema, self._unit = parse_schema(schema), unit
+        if not (unit is None or (isinstance(unit, str) and unit not in self._schema)):
+            raise IncompatibleError(
+                f"unit must name a column of ids that is not in the schema, found {unit!r}"
+            )
+        for name, value, limit in (("epsilon", epsilon, math.inf), ("delta", delta, 0.5)):
+            if not (isinstance(value, Real) and 0.0 < value < limit):
+                raise IncompatibleError(f"{name} must be between 0 and {limit}, found {value!r}")
+        self._epsilon, self._delta = float(epsilon), float(delta)
+        refuse_url(ledger, "ledger")
+        self._source = _check_source(source)
+        is_files = isinstance(self._source, list)
+        if not is_files:
+            select_columns(self._source, _list_columns(self._schema, unit), "source")
+        settings = {
+            "source": sorted(map(without_secrets, self._source)) if is_files else "DataFrame",
+            "schema": format_schema(self._schema),
+            "unit": unit,
+            "epsilon": self._epsilon,
+            "delta": self._delta,
+        }
+        self._ledger = Ledger(Path(ledger).expanduser().resolve(), settings)
+        # The recorded answers depend on the order of the columns, so the ledger's order holds.
+        self._schema = {name: self._schema[name] for name in self._ledger.settings["schema"]}
+
+    @property
+    def spent_epsilon(self) -> float:
+        """The epsilon of all fits so far, taken together."""
+        return self._ledger.compute_balance()[0]
+
+    @property
+    def remaining_epsilon(self) -> float:
+        """The largest epsilon that one more fit may have.
+
+        It is more than the budget minus `spent_epsilon`, because fits compose under zCDP.
+        """
+        return self._ledger.compute_balance()[1]
+
+    @property
+    def fits(self) -> pd.DataFrame:
+        """The fits in the ledger, indexed by the number that `rebuild` takes."""
+        rows = [
+            fit.description | {"rho": fit.rho, "is_finished": fit.is_finished}
+            for fit in self._ledger.list_fits()
+        ]
+        columns = ["estimator", "target", "effects", "epsilon", "rho", "is_finished"]
+        return pd.DataFrame(rows, columns=columns).rename_axis("fit")
+
+    def __repr__(self) -> str:
+        return (
+            f"PrivateTable(columns={[*self._schema]}, ledger={str(self._ledger.path)!r}, "
+            f"epsilon={self._epsilon:g}, delta={self._delta:g}, unit={self._unit!r})"
+        )
+
+    def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise IncompatibleError(
+            "the rows of a PrivateTable may not be read, counted or sent elsewhere: pass it "
+            "directly to the fit of privacy.LogisticRegression or privacy.LinearRegression, "
+            "which need no preprocessing or search. Predict and score on an ordinary frame"
+        )
+
+    # These are the ways in which estimators, ours and others, get at their input.
+    __array__ = __len__ = __iter__ = __getitem__ = __reduce__ = _refuse
+
+    def __bool__(self) -> bool:
+        return True
+
+    def _open(self, schema: Schema, client: Any) -> Source:
+        """Return blocks whose X has the encoded columns of ``schema``, and then a weight.
+
+        The last column of the schema is the target. A row's values and weight are in one array, so
+        they stay together even if a source returns its rows in another order when it is read again.
+        """
+        encode, column_names = partial(_encode, schema, self._unit), (*schema, "weight")
+        if is_frame(self._source):
+            rows = _weigh(encode(self._source))
+            chunks = choose_grid(len(rows), rows.shape[1], 8, memory_bytes=_GRID_BYTES).row_chunks
+            return ArraySource(rows, np.zeros(len(rows), np.int8), None, column_names, chunks)
+        names = _list_columns(schema, self._unit)
+        with self._choose_scheduler(client):
+            if is_dask_frame(self._source):
+                parts = delayed_partitions(self._source[names])
+            else:
+                parts = open_partitions(self._source, names)
+            parts = [*map(delayed(encode, pure=False), parts)]
+            if self._unit is not None:
+                # If a person's rows were in several blocks, their weights would add up to over 1.
+                frame = dd.from_delayed(parts, meta=encode(pd.DataFrame(columns=names)))
+                parts = delayed_partitions(frame.shuffle(_PERSON, shuffle_method="tasks"))
+            shape = (math.nan,) * len(parts), (len(column_names),)
+            X = join_chunks(parts, _weigh, shape, np.empty((0, 0)))
+            # After a shuffle, every block depends on the whole table, so it is computed only once.
+            (X,) = with_known_chunks(X if self._unit is None else X.persist())
+        widths = (MAX_PIECES if isinstance(c, Range) else len(c.values) for c in schema.values())
+        row_nbytes = 8.0 * len(column_names) + 2.0 * min(sum(widths), MAX_FEATURES)  # with `Whiten`
+        nbytes = tuple(n * row_nbytes for n in X.chunks[0])
+        y = da.zeros(len(X), chunks=X.chunks[:1], dtype=np.int8)
+        # If a chunk were split, and read again in another order, a row could be counted twice.
+        return DaskSource((X,), y, None, column_names, nbytes, min_parts=0)
+
+    def _choose_scheduler(self, client: Any) -> AbstractContextManager[Any]:
+        """Keep the rows off a default cluster if the runtime names another place."""
+        if isinstance(client, Client):
+            return client.as_current()
+        # A Dask frame may hold data that only its cluster can compute.
+        is_here = client == "local" and not is_dask_frame(self._source)
+        return dask.config.set(scheduler="threads") if is_here else nullcontext()
+
+
+def _check_source(source: Any) -> Any:
+    """Return a frame, or a list of absolute paths and URLs."""
+    paths = source if isinstance(source, list | tuple) else [source]
+    if paths and all(isinstance(path, str | os.PathLike) for path in paths):
+        local = map(as_local_path, paths)
+        return [
+            str(path.resolve() if path else url) for url, path in zip(paths, local, strict=True)
+        ]
+    frame = unwrap_array(source, "source")
+    if isinstance(frame, EncodedRows) or not (is_frame(frame) or is_dask_frame(frame)):
+        raise IncompatibleError(
+            f"source must be a DataFrame of raw rows, or the path of table files, found "
+            f"{type(frame).__name__}. If it is the output of a transformer, pass that step's input "
+            "instead: a step that was fitted on the private data would reveal it, and the private "
+            "models scale, encode and impute by themselves"
+        )
+    return frame if frame.ndim == 2 else frame.to_frame()
+
+
+def _list_columns(schema: Schema, unit: str | None) -> list[str]:
+    return [*schema] if unit is None else [*schema, unit]
+
+
+def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFrame:
+    """Encode the rows that have a target and, if there is a ``unit``, a person."""
+    part = select_columns(part, _list_columns(schema, unit), "source")
+    rows = pd.DataFrame(encode_rows(schema, part)).rename(columns=str)
+    if unit is not None:
+        rows[_PERSON] = pd.array(read_ids(part[unit]), "str")
+    return rows.dropna(subset=rows.columns[len(schema) - 1 :])
+
+
+def _weigh(part: pd.DataFrame) -> Array:
+    """Append a weight of 1 / (the person's number of rows). ``part`` has all rows of its people."""
+    weight = np.ones(len(part))
+    if _PERSON in part:
+        people, part = pd.factorize(part[_PERSON])[0], part.drop(columns=_PERSON)
+        weight /= np.bincount(people)[people]
+    # A dummy row of weight 0 prevents an error that would reveal that the table is empty.
+    rows = np.zeros((len(part) + 1, part.shape[1] + 1))
+    rows[1:, :-1], rows[1:, -1] = part.to_numpy(np.float64), weight
+    return rows

@@ -1,0 +1,445 @@
+"""`ALS`, which factorises a table of interactions and recommends items."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from typing import Any, Self
+
+import dask
+import dask.array as da
+import numpy as np
+import pandas as pd
+from dask.delayed import delayed
+from numpy.typing import NDArray
+from scipy.sparse import csr_array
+from sklearn.utils import check_random_state
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._data.compute import sent_once_if_large
+from dask_dml._data.dask_arrays import join_chunks
+from dask_dml._data.dask_frames import is_dask_frame
+from dask_dml._data.inputs import Rows
+from dask_dml._engine.blas import single_threaded_blas
+from dask_dml._engine.data_summary import DataSummaryQuery
+from dask_dml._matrix.operations import empty_csr
+from dask_dml._utils.param_validation import Count, Positive, with_parameters
+from dask_dml._utils.serialization import check_arrays, require
+from dask_dml.core._estimator import Estimator, RunParameters
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.recommendation._interactions import (
+    Entries,
+    Ids,
+    Schema,
+    as_delayed,
+    find_positions,
+    open_table,
+)
+from dask_dml.recommendation._ranking import check_k, find_best
+from dask_dml.recommendation._solver import ALSSolver, FixedSide, Objective, RowMoments
+
+_CHUNK_ENTRIES = 1_000_000  # entries in each chunk of the training matrix
+# A partition of the recommendations computes at most this many scores, and returns this many rows.
+_PARTITION_SCORES, _PARTITION_ROWS = 1e9, 1e6
+_MAX_PARTS = 512  # A shuffle needs a task for each pair of an input and an output partition.
+
+
+@with_parameters
+class ALS(RunParameters, Estimator):
+    """Recommends items by matrix factorisation with alternating least squares.
+
+    Parameters
+    ----------
+    user, item : str
+        The names of the columns with the ids, which may have any type. To save the model, they
+        must be numbers, strings, tuples of these, or timestamps without a time zone.
+    value : str, optional
+        The name of the column with the counts or the ratings. By default, each row counts as 1.
+    implicit : bool
+        Whether rows are signs of interest, such as clicks, and not ratings to predict. The counts
+        of a repeated pair are added, whereas its ratings are averaged.
+    n_factors : int
+        The length of the vector of each user and item.
+    confidence : float
+        For implicit feedback, the weight of a pair with a count of 1. The weight is proportional to
+        the count, and pairs without an interaction have a weight of 1.
+    regularization : float, optional
+        The penalty on the squares of the factors. The default is 20 for implicit feedback, and 12
+        times the standard deviation of ratings. It is lower with fewer than about 50,000 pairs.
+    max_iter : int
+        The number of iterations. Each updates the user factors and the item factors.
+    random_state : int, RandomState or None
+        Seed for the initial factors. Results are reproducible even if this is None.
+
+    Attributes
+    ----------
+    user_ids_, item_ids_ : ndarray of shape (n_users,) and (n_items,)
+        The ids, in sorted order.
+    user_factors_, item_factors_ : ndarray of float32, shape (n_users or n_items, n_factors)
+    user_biases_, item_biases_ : ndarray of float32, shape (n_users,) and (n_items,)
+        Zero for implicit feedback.
+    mean_ : float
+        The mean rating, or zero for implicit feedback.
+    regularization_ : float
+
+    Notes
+    -----
+    The score of a pair is the dot product of its factors, plus both biases and `mean_`. For
+    implicit feedback, ALS minimises the weighted squared error of all pairs, whose targets are
+    1 or 0 (Hu, Koren & Volinsky 2008). For ratings, it minimises that of the rated pairs (Koren,
+    Bell & Volinsky 2009). The result does not depend on the order or partitioning of the rows.
+
+    Examples
+    --------
+    >>> import pandas as pd
+    >>> from dask_dml.recommendation import ALS
+    >>> bought = pd.DataFrame({
+    ...     "customer": ["ann", "ann", "bob", "bob", "cem", "dee"],
+    ...     "product": ["tea", "jam", "tea", "jam", "tea", "gin"],
+    ... })
+    >>> als = ALS(user="customer", item="product", n_factors=2).fit(bought)
+    >>> als.recommend(k=1, users=["cem"], exclude=bought).compute().drop(columns="score")
+      customer product  rank
+    0      cem     jam     1
+    """
+
+    user: str = field(default="user", kw_only=False)
+    item: str = field(default="item", kw_only=False)
+    value: str | None = field(default=None, kw_only=False)
+    implicit: bool = True
+    n_factors: Count = 32
+    confidence: Positive = 5.0
+    regularization: Positive | None = None
+    max_iter: Count = 15
+    random_state: Any = None
+
+    def fit(self, X: Any, y: Any = None) -> Self:
+        """Learn the factors.
+
+        Parameters
+        ----------
+        X : pandas or Dask DataFrame, or the path of table files
+            One row for each interaction. The workers keep all of them during the fit.
+        y : array-like, optional
+            Not used. It lets a search pass the column `value` to a regression scorer.
+
+        Raises
+        ------
+        DataError
+            If X has no rows, lacks a column, or has missing values or negative counts.
+        """
+        self._check_arguments()
+        if y is not None and self.value is None:
+            raise IncompatibleError("ALS.fit takes no y: name a column of X, as in ALS(value=...)")
+        schema = self._layout
+        frame = open_table(X, schema.columns)
+        if not (ids := schema.find_ids(frame)).n_rows:
+            raise DataError("X has no rows: pass at least one interaction")
+        n_users, n_items = len(ids.users), len(ids.items)
+        with self._open_run(self._stack_sides(frame, ids)) as run:
+            summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
+            objective = self._choose_objective(*run.executor.ask(RowMoments(range(n_users))).total)
+            seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
+            k, max_iter = int(self.n_factors), int(self.max_iter)
+            solver = ALSSolver(objective, n_users, n_items, k, max_iter, seed)
+            state, passes = run.train(solver, run.describe("alternating least squares"), summary)
+        self.user_ids_, self.item_ids_ = ids.users, ids.items
+        self.user_factors_, self.user_biases_ = _split_biases(state.solved, k)
+        self.item_factors_, self.item_biases_ = _split_biases(state.items, k)
+        self.mean_, self.regularization_ = objective.mean, objective.regularization
+        self.n_iter_, self.n_passes_ = state.n_iter, passes
+        self.feature_names_in_ = np.array(schema.columns, object)
+        self.n_features_in_ = len(schema.columns)
+        return self
+
+    def predict(self, X: Any) -> Any:
+        """Return the score of each pair of a user and an item: for ratings, the predicted rating.
+
+        An unknown user counts as the average user, and an unknown item has zero factors and bias.
+
+        Parameters
+        ----------
+        X : pandas or Dask DataFrame with the two id columns
+
+        Returns
+        -------
+        ndarray of float64 and shape (n,), or a dask Series that is aligned with X
+        """
+        scorer, frame = self._make_scorer(), open_table(X, [self.user, self.item])
+        if not is_dask_frame(frame):
+            return scorer.predict(frame).to_numpy()
+        return frame.map_partitions(_call, sent_once_if_large(scorer.predict), meta=(None, "f8"))
+
+    def recommend(self, k: int = 10, users: Any = None, exclude: Any = None) -> Any:
+        """Return the best items of each user, as a lazy frame that is computed on the workers.
+
+        Parameters
+        ----------
+        k : int
+            The number of items for each user. A user gets fewer if there are not enough.
+        users : array-like of ids, optional
+            By default, all users of the training data. An unknown one counts as the average user.
+        exclude : pandas or Dask DataFrame, or the path of table files, optional
+            Pairs that must not be recommended, usually the training data.
+
+        Returns
+        -------
+        Dask DataFrame
+            Has the two id columns, ``rank``, which starts at 1, and ``score``.
+        """
+        scorer, k = self._make_scorer(), check_k(k)
+        ids = scorer.users if users is None else _as_ids(users, "users")
+        vectors = scorer.user_vectors[find_positions(scorer.users, ids.to_series(name="users"))]
+        schema = replace(self._layout, value=None)
+        pairs = pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
+        edges, seen = scorer.shuffle(schema, open_table(pairs, schema.columns, "exclude"), ids, k)
+        shared, rank = as_delayed(scorer.without_users()), delayed(_Scorer.rank, pure=False)
+        parts = [
+            rank(shared, as_delayed(ids[start:stop]), as_delayed(vectors[start:stop]), matrix, k)
+            for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
+        ]
+        return scorer.to_frame(parts, ids)
+
+    def recommend_new(self, X: Any, k: int = 10) -> Any:
+        """Recommend items to users from their rows in X alone, without refitting.
+
+        The users' factors are solved with the items fixed. Items that they have are left out.
+        A user whose items are all unknown counts as the average user.
+
+        Parameters
+        ----------
+        X : pandas or Dask DataFrame
+            Interactions, with the same columns as in `fit`.
+        k : int
+            The number of items for each user.
+
+        Returns
+        -------
+        DataFrame
+            As from `recommend`, but lazy only if X is.
+        """
+        scorer, k, schema = self._make_scorer().without_users(), check_k(k), self._layout
+        frame = open_table(X, schema.columns)
+        ids = _as_index(schema.find_ids(frame).users)
+        if not is_dask_frame(frame):
+            entries = schema.encode(frame, ids, scorer.items)
+            return scorer.fold_in(
+                ids, schema.to_matrix([entries], (len(ids), len(scorer.items))), k
+            )
+        edges, seen = scorer.shuffle(schema, frame, ids, k)
+        shared, fold_in = as_delayed(scorer), delayed(_Scorer.fold_in, pure=False)
+        parts = [
+            fold_in(shared, as_delayed(ids[start:stop]), matrix, k)
+            for (start, stop), matrix in zip(pairwise(edges), seen, strict=True)
+        ]
+        return scorer.to_frame(parts, ids)
+
+    def similar_items(self, items: Any, k: int = 10) -> pd.DataFrame:
+        """Return the k other items whose factors have the highest cosine similarity to each item's.
+
+        Parameters
+        ----------
+        items : array-like of ids
+        k : int
+
+        Returns
+        -------
+        pandas.DataFrame
+            Has the item column, ``similar_item``, ``rank`` and ``score``.
+
+        Raises
+        ------
+        DataError
+            If an item was not in the training data.
+        """
+        check_is_fitted(self)
+        known, given = _as_index(self.item_ids_), _as_ids(items, "items")
+        positions = find_positions(known, given.to_series(name="items"))
+        if len(unknown := given[positions < 0]):
+            raise DataError(f"the items {unknown[:5].tolist()} are unknown: pass some of item_ids_")
+        norms = np.linalg.norm(self.item_factors_, axis=1, keepdims=True)
+        units = self.item_factors_ / np.where(norms > 0.0, norms, np.float32(1.0))
+        own = csr_array(
+            (np.ones(len(given)), (np.arange(len(given)), positions)), (len(given), len(known))
+        )
+        best = find_best(units[positions], units, own, check_k(k))
+        return _label(best, {self.item: given, "similar_item": known})
+
+    @property
+    def _layout(self) -> Schema:
+        return Schema(self.user, self.item, self.value, bool(self.implicit))
+
+    def _stack_sides(self, frame: Any, ids: Ids) -> Rows:
+        """Return the matrix with a row for each user and each item, and the rows' numbers as y.
+
+        Rows are dealt out to the chunks in turn, so that each gets its share of the popular items.
+        """
+        schema, n_rows = self._layout, len(ids.users) + len(ids.items)
+        n_parts = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_rows)
+        numbers = [np.arange(part, n_rows, n_parts) for part in range(n_parts)]
+        lengths, width = tuple(map(len, numbers)), max(len(ids.users), len(ids.items))
+        edges = np.cumsum((0, *lengths))
+        encode = partial(
+            _encode_both_sides, schema, _as_index(ids.users), _as_index(ids.items), edges
+        )
+        chunks = schema.shuffle(frame, encode, edges.tolist(), width)
+        X = join_chunks(chunks, csr_array, (lengths, (width,)), empty_csr(width, np.dtype("f8")))
+        y = da.concatenate([da.arange(part, n_rows, n_parts, chunks=-1) for part in range(n_parts)])
+        # Every chunk depends on the whole table, so it is computed once and kept.
+        client = self._runtime()._client()
+        is_here = client in (None, "local") and not is_dask_frame(frame)
+        scheduler = "threads" if is_here else None if client in (None, "local") else client
+        return Rows(*dask.persist(X, y, scheduler=scheduler, optimize_graph=False))
+
+    def _choose_objective(self, counts: Any, sums: Any, squares: Any) -> Objective:
+        if not (n_pairs := int(counts.sum())):
+            raise DataError(f"column {self.value!r} is 0 in every row: pass positive counts")
+        mean = 0.0 if self.implicit else float(sums.sum() / n_pairs)
+        # With few pairs, the usual penalty would shrink all factors to zero.
+        default = min(20.0, 0.1 * math.sqrt(n_pairs))
+        if not self.implicit:
+            spread = math.sqrt(max(squares.sum() / n_pairs - mean**2, 0.0)) or 1.0
+            default = min(12.0, 0.05 * math.sqrt(n_pairs)) * spread
+        penalty = float(self.regularization or default)
+        return Objective(bool(self.implicit), float(self.confidence), penalty, mean)
+
+    def _make_scorer(self) -> _Scorer:
+        check_is_fitted(self)
+        users = np.column_stack([self.user_factors_, self.user_biases_])
+        return _Scorer(
+            self._layout,
+            Objective(
+                bool(self.implicit), float(self.confidence), self.regularization_, self.mean_
+            ),
+            _as_index(self.user_ids_),
+            _as_index(self.item_ids_),
+            np.vstack([users, users.mean(axis=0)]),
+            np.column_stack([self.item_factors_, self.item_biases_]),
+        )
+
+    def _check_arguments(self) -> None:
+        super()._check_arguments()
+        columns = self._layout.columns
+        if len(set(columns)) < len(columns) or {self.user, self.item} & {"rank", "score"}:
+            raise IncompatibleError(
+                f"ALS got the columns {columns}, but user, item and value must differ, and the ids "
+                "cannot be called 'rank' or 'score': rename a column"
+            )
+        if not self.implicit and self.value is None:
+            raise IncompatibleError(
+                "ALS(implicit=False) needs ratings: name their column as value="
+            )
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        super()._restore(state)
+        require(self.regularization_ > 0.0 and math.isfinite(self.mean_), "the objective")
+        for side in ("user", "item"):
+            ids, factors, biases = (
+                getattr(self, f"{side}_{n}_") for n in ("ids", "factors", "biases")
+            )
+            require(ids.ndim == 1 and len(ids) and _as_index(ids).is_unique, f"{side}_ids")
+            check_arrays(np.float32, (len(ids), self.n_factors), factors=factors)
+            check_arrays(np.float32, (len(ids),), biases=biases)
+
+
+@dataclass(frozen=True, eq=False)
+class _Scorer:
+    """A fitted model, in the form that is sent to the workers.
+
+    The last column of the vectors holds the biases. The last row of `user_vectors`, which the
+    position -1 selects, is the average user.
+    """
+
+    schema: Schema
+    objective: Objective
+    users: pd.Index
+    items: pd.Index
+    user_vectors: NDArray[np.float32]
+    item_vectors: NDArray[np.float32]
+
+    def without_users(self) -> _Scorer:
+        return replace(self, users=self.users[:0], user_vectors=self.user_vectors[-1:].copy())
+
+    def predict(self, pairs: pd.DataFrame) -> pd.Series[float]:
+        positions = find_positions(self.items, pairs[self.schema.item])
+        users = self.user_vectors[find_positions(self.users, pairs[self.schema.user])]
+        items = self.item_vectors[positions] * (positions >= 0)[:, None]
+        products = np.einsum("ij,ij->i", users[:, :-1], items[:, :-1], dtype=np.float64)
+        return pd.Series(products + users[:, -1] + items[:, -1] + self.objective.mean, pairs.index)
+
+    def shuffle(
+        self, schema: Schema, frame: Any, users: pd.Index, k: int
+    ) -> tuple[list[int], list[Any]]:
+        """Divide users into ranges, and return their edges and each one's Delayed interactions."""
+        n_items = len(self.items)
+        work = len(users) * max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
+        n_parts = max(min(math.ceil(work), _MAX_PARTS, len(users)), 1)
+        edges = [part * len(users) // n_parts for part in range(n_parts + 1)]
+        encode = partial(schema.encode, users=users, items=self.items)
+        return edges, schema.shuffle(frame, encode, edges, n_items)
+
+    def rank(self, users: pd.Index, vectors: NDArray[Any], excluded: Any, k: int) -> pd.DataFrame:
+        """Return the best items of the users that have these vectors."""
+        queries = vectors.copy()
+        queries[:, -1] = 1.0  # picks up the item's bias
+        best = find_best(queries, self.item_vectors, excluded, k)
+        offsets = vectors[best["query"], -1] + np.float64(self.objective.mean)
+        best = best.assign(score=best["score"].astype(np.float64) + offsets)
+        return _label(best, {self.schema.user: users, self.schema.item: self.items})
+
+    def fold_in(self, users: pd.Index, interactions: Any, k: int) -> pd.DataFrame:
+        """Solve for the vectors of new users, and return their best items."""
+        width = self.item_vectors.shape[1] - self.objective.is_implicit
+        vectors = np.zeros((len(users), self.item_vectors.shape[1]), np.float32)
+        with single_threaded_blas():
+            fixed = FixedSide.of(self.item_vectors[:, :width], self.objective)
+            vectors[:, :width] = fixed.solve(interactions)[0] @ fixed.rotation.T
+        vectors[np.diff(interactions.indptr) == 0] = self.user_vectors[-1]
+        return self.rank(users, vectors, interactions, k)
+
+    def to_frame(self, parts: list[Any], users: pd.Index) -> Any:
+        """Join Delayed results of `rank` or `fold_in` into a Dask DataFrame."""
+        import dask.dataframe as dd
+
+        empty = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
+        ids = {self.schema.user: users, self.schema.item: self.items}
+        # Dask would otherwise convert ids of any other Python type to strings.
+        with dask.config.set({"dataframe.convert-string": False}):
+            return dd.from_delayed(parts, _label(empty.assign(score=0.0), ids), verify_meta=False)
+
+
+def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
+    """Replace the row numbers in a result of `find_best` by two named columns of ids."""
+    named = zip(ids.items(), ("query", "item"), strict=True)
+    columns = {name: index.take(best[numbers].to_numpy()) for (name, index), numbers in named}
+    return pd.DataFrame(columns | {"rank": best["rank"], "score": best["score"]})
+
+
+def _encode_both_sides(
+    schema: Schema, users: pd.Index, items: pd.Index, edges: NDArray[Any], part: pd.DataFrame
+) -> Entries:
+    rows, columns, values = schema.encode(part, users, items)
+    turns, chunks = np.divmod(np.concatenate([rows, len(users) + columns]), len(edges) - 1)
+    return Entries(edges[chunks] + turns, np.concatenate([columns, rows]), np.tile(values, 2))
+
+
+def _split_biases(vectors: NDArray[Any], n_factors: int) -> tuple[NDArray[Any], NDArray[Any]]:
+    return np.ascontiguousarray(vectors[:, :n_factors]), vectors[:, n_factors:].sum(axis=1)
+
+
+def _as_index(ids: Any) -> pd.Index:
+    index: pd.Index = pd.Index(ids, tupleize_cols=False)
+    return index
+
+
+def _as_ids(given: Any, argument: str) -> pd.Index:
+    (values,) = dask.compute(given, traverse=False)
+    if not pd.api.types.is_list_like(values) or getattr(values, "ndim", 1) != 1:
+        raise TypeError(f"{argument} must be a list of ids, got {type(given).__name__}")
+    return _as_index([*values]).unique()
+
+
+def _call(part: Any, function: Any) -> Any:
+    return function(part)

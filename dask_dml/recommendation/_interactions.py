@@ -1,0 +1,192 @@
+"""Turns a table of interactions into sparse matrices, which do not depend on its partitioning."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import pandas as pd
+from dask.delayed import delayed
+from numpy.typing import NDArray
+from scipy.sparse import csr_array
+
+from dask_dml._data.compute import run_sum
+from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import delayed_partitions, is_dask_frame
+from dask_dml._data.inputs import open_rows
+from dask_dml.errors import DataError
+
+
+class Entries(NamedTuple):
+    """The entries of a sparse matrix, in any order, and possibly with duplicates."""
+
+    rows: NDArray[Any]
+    columns: NDArray[Any]
+    values: NDArray[Any]
+
+
+def open_table(table: Any, columns: Sequence[str], argument: str = "X") -> Any:
+    """Return some columns of a table or of table files, as a pandas or Dask DataFrame."""
+    frame = open_rows(table, argument=argument, reads_files=True).X
+    if not (is_frame(frame) or is_dask_frame(frame)) or frame.ndim != 2:
+        raise DataError(
+            f"{argument} is a {type(table).__name__}: pass a DataFrame with the columns {columns}"
+        )
+    if missing := [name for name in columns if name not in frame.columns]:
+        raise DataError(
+            f"{argument} has no column {missing[0]!r}, only {[*frame.columns][:20]}: rename one, "
+            "or pass its name as user=, item= or value="
+        )
+    return frame[[*columns]]
+
+
+def list_partitions(frame: Any) -> list[Any]:
+    """Return a frame's partitions as Delayed objects. A pandas frame is a single partition."""
+    return delayed_partitions(frame) if is_dask_frame(frame) else [as_delayed(frame)]
+
+
+def as_delayed(value: Any) -> Any:
+    """Put a large value into a task graph once, without hashing it."""
+    return delayed(value, traverse=False, pure=False)
+
+
+def find_positions(ids: pd.Index, column: Any) -> NDArray[np.intp]:
+    """Return the position in ``ids`` of each value of a Series, or -1 if it is unknown."""
+    given = pd.Index(np.asarray(column) if column.dtype == "category" else column)
+    kinds = {pd.api.types.is_numeric_dtype(each.infer_objects()) for each in (ids, given)}
+    positions: NDArray[np.intp] = ids.get_indexer(given)
+    if (
+        len(kinds) > 1
+        and given.notna().any()
+        and not (positions >= 0).any()
+        and ids.dtype != object
+    ):
+        raise DataError(
+            f"the ids in {column.name!r} are {given.dtype}, but the model knows ids of type "
+            f"{ids.dtype}: convert them with astype"
+        )
+    return positions
+
+
+@dataclass(frozen=True)
+class Ids:
+    """The distinct users and items of a table, and its number of rows."""
+
+    users: NDArray[Any]
+    items: NDArray[Any]
+    n_rows: int
+
+    def __add__(self, other: Self) -> Ids:
+        if not (self.n_rows and other.n_rows):  # An empty partition may have other dtypes.
+            return self if self.n_rows else other
+        users, items = (
+            pd.unique(np.concatenate([getattr(self, name), getattr(other, name)]))
+            for name in ("users", "items")
+        )
+        return Ids(users, items, self.n_rows + other.n_rows)
+
+
+@dataclass(frozen=True)
+class Schema:
+    """Names the columns of a table of interactions, and says what its values mean."""
+
+    user: str
+    item: str
+    value: str | None
+    is_implicit: bool
+
+    @property
+    def columns(self) -> list[str]:
+        """The names of the columns."""
+        return [name for name in (self.user, self.item, self.value) if name is not None]
+
+    def find_ids(self, frame: Any) -> Ids:
+        """Check a table, and return its ids in sorted order."""
+        if is_dask_frame(frame):
+            ids = run_sum([*map(delayed(self._check, pure=False), list_partitions(frame))])
+        else:
+            ids = self._check(frame)
+        return Ids(_sort(ids.users), _sort(ids.items), ids.n_rows)
+
+    def _check(self, part: pd.DataFrame) -> Ids:
+        for name in self.columns:
+            if n_missing := int(part[name].isna().sum()):
+                raise DataError(
+                    f"column {name!r} is missing in {n_missing:,} of {len(part):,} rows: drop them "
+                    f"with dropna(subset=[{name!r}])"
+                )
+        values = self._read_values(part)
+        if not np.isfinite(values).all():
+            raise DataError(f"column {self.value!r} has infinite values: drop these rows")
+        if self.is_implicit and (values < 0.0).any():
+            raise DataError(
+                f"column {self.value!r} has the value {values.min():g}, but implicit feedback is a "
+                "count or another amount >= 0: drop such rows, or use implicit=False for ratings"
+            )
+        users, items = (np.asarray(part[name].drop_duplicates()) for name in (self.user, self.item))
+        return Ids(users, items, len(part))
+
+    def _read_values(self, part: pd.DataFrame) -> NDArray[np.float64]:
+        if self.value is None:
+            return np.ones(len(part))
+        if not pd.api.types.is_numeric_dtype(column := part[self.value]):
+            raise DataError(f"column {self.value!r} is {column.dtype}: convert it to numbers")
+        return column.to_numpy(np.float64)
+
+    def encode(self, part: pd.DataFrame, users: pd.Index, items: pd.Index) -> Entries:
+        """Return the entries of a user-item matrix. Rows with an unknown id are left out."""
+        rows, columns = (
+            find_positions(users, part[self.user]),
+            find_positions(items, part[self.item]),
+        )
+        values = self._read_values(part)
+        is_kept = (rows >= 0) & (columns >= 0) & ((values > 0.0) | (not self.is_implicit))
+        return Entries(rows[is_kept], columns[is_kept], values[is_kept])
+
+    def to_matrix(self, pieces: Sequence[Entries], shape: tuple[int, int]) -> csr_array:
+        """Join entries. The counts of a repeated pair are added, and its ratings are averaged."""
+        rows, columns, values = map(np.concatenate, zip(*pieces, strict=True))
+        if not np.array_equal(values, np.round(2.0 * values) / 2.0):
+            # Such sums are rounded, so their order must not depend on the order of the rows.
+            order = np.lexsort((values, columns, rows))
+            rows, columns, values = rows[order], columns[order], values[order]
+        matrix = csr_array((values, (rows, columns)), shape)
+        if not self.is_implicit and matrix.nnz < len(values):
+            matrix.data /= csr_array((np.ones(len(values)), (rows, columns)), shape).data
+        return matrix
+
+    def shuffle(
+        self, frame: Any, encode: Callable[[Any], Entries], edges: Sequence[int], width: int
+    ) -> list[Any]:
+        """Return a Delayed matrix for each range of rows between two ``edges``.
+
+        ``encode`` converts a partition of the frame to entries of the whole matrix.
+        """
+        split, shared = delayed(_split, nout=len(edges) - 1, pure=False), as_delayed(encode)
+        pieces = [split(shared, part, tuple(edges)) for part in list_partitions(frame)]
+        join = delayed(self.to_matrix, pure=False)
+        return [
+            join([piece[number] for piece in pieces], (stop - start, width))
+            for number, (start, stop) in enumerate(pairwise(edges))
+        ]
+
+
+def _split(encode: Callable[[Any], Entries], part: Any, edges: Sequence[int]) -> list[Entries]:
+    rows, columns, values = encode(part)
+    ranges = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
+    order = np.argsort(ranges, kind="stable")
+    ends = np.cumsum(np.bincount(ranges, minlength=len(edges) - 1))
+    return [
+        Entries(rows[own] - start, columns[own], values[own])
+        for start, own in zip(edges[:-1], np.split(order, ends[:-1]), strict=True)
+    ]
+
+
+def _sort(ids: NDArray[Any]) -> NDArray[Any]:
+    try:
+        return np.asarray(pd.Index(ids, tupleize_cols=False).sort_values())
+    except TypeError:  # the ids have several types
+        return ids[np.argsort([*map(repr, ids)])]

@@ -1,0 +1,198 @@
+"""Alternating least squares on a matrix that holds every interaction twice.
+
+The matrix has a row for each user, with the user's items, and a row for each item, with its users.
+A round sends the factors of one side, and the blocks answer with the best factors for their rows of
+the other side. Blocks keep nothing between rounds, and no floats are added across blocks. The
+result therefore depends neither on the workers nor on the blocks.
+
+For ratings, the last column of the factors holds the biases.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._engine.query import Block, Query
+from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
+from dask_dml._utils.typing import Array
+from dask_dml.errors import FitError
+
+# The L2 penalty on a bias shrinks it as much as this many extra ratings equal to the mean would.
+_BIAS_PENALTY = 5.0
+_PADDING = 8  # the kernel's vectors have this many lanes
+
+
+class Objective(NamedTuple):
+    """The constants of the loss function."""
+
+    is_implicit: bool
+    confidence: float
+    regularization: float
+    mean: float  # of the ratings; 0 for implicit feedback
+
+    def penalties(self, width: int) -> Array:
+        """Return the penalty on the square of each column of the factors."""
+        penalties = np.full(width, self.regularization)
+        penalties[-1] = self.regularization if self.is_implicit else _BIAS_PENALTY
+        return penalties
+
+
+@dataclass(frozen=True, eq=False)
+class FixedSide:
+    """The factors of one side, rotated so that their columns are orthogonal, for solving the other.
+
+    For implicit feedback, all pairs without an interaction then add only a diagonal matrix to each
+    least-squares problem. For ratings, a column of ones takes the place of the biases.
+    """
+
+    objective: Objective
+    columns: NDArray[np.float32]  # shape (n, k), padded with zeros to a multiple of `_PADDING`
+    squares: Array  # the sum of squares of each of these columns
+    biases: NDArray[np.float32]  # shape (n,), or empty for implicit feedback
+    rotation: NDArray[np.float32]  # orthogonal, shape (k, k)
+
+    @classmethod
+    def of(cls, factors: NDArray[np.float32], objective: Objective) -> Self:
+        """Prepare factors of shape (n, k)."""
+        (n_rows, width), n_biases = factors.shape, int(not objective.is_implicit)
+        k = width - n_biases
+        spectrum, vectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))
+        rotation = np.eye(width, width + -width % _PADDING, dtype=np.float32)
+        rotation[:k, :k] = vectors
+        columns, squares = factors @ rotation, np.zeros(rotation.shape[1])
+        columns[:, k:width], squares[:k], squares[k:width] = 1.0, np.maximum(spectrum, 0.0), n_rows
+        return cls(objective, columns, squares, factors[:, k:].ravel(), rotation[:, :width])
+
+    @property
+    def nbytes(self) -> int:
+        """The size in bytes."""
+        return self.columns.nbytes + self.biases.nbytes
+
+    def solve(self, matrix: Any) -> tuple[NDArray[np.float32], Array]:
+        """Return the best factors of a CSR matrix's rows, in the rotated basis, and the losses."""
+        from dask_dml.recommendation._kernels import solve_rows
+
+        objective, (n_rows, width) = self.objective, (matrix.shape[0], len(self.rotation))
+        indptr, indices = matrix.indptr.astype(np.int64), matrix.indices.astype(np.int64)
+        diagonal = np.ones(len(self.squares))
+        diagonal[:width] = objective.penalties(width)
+        if objective.is_implicit:
+            targets = at_zero = objective.confidence * matrix.data
+            weights, diagonal = targets - 1.0, diagonal + self.squares
+        else:
+            targets = matrix.data - objective.mean - self.biases[indices]
+            weights, at_zero = np.ones(len(targets)), targets**2
+        factors, losses = np.empty((n_rows, len(diagonal)), np.float32), sum_rows(matrix, at_zero)
+        mean_square = self.squares / len(self.columns)
+        solve_rows(
+            indptr, indices, weights, targets, self.columns, diagonal, mean_square, factors, losses
+        )
+        return factors[:, :width], losses
+
+
+def sum_rows(matrix: Any, values: Array) -> Array:
+    """Sum one value per entry of a CSR matrix over each row."""
+    rows = np.repeat(np.arange(matrix.shape[0]), np.diff(matrix.indptr))
+    return np.asarray(np.bincount(rows, values, matrix.shape[0]), np.float64)
+
+
+@dataclass(frozen=True, eq=False)
+class SideQuery(Query[Any]):
+    """Computes arrays for one side's rows. A block's y holds its sorted row numbers."""
+
+    numbers: range
+
+    is_bulky = True
+
+    def __call__(self, block: Block) -> dict[int, tuple[Any, ...]]:
+        first, stop = np.searchsorted(block.y, (self.numbers.start, self.numbers.stop))
+        return {block.number: (block.y[first:stop], *self.evaluate(block.X[first:stop]))}
+
+    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+        """Return arrays with one row for each row of a CSR matrix."""
+        raise NotImplementedError
+
+    def finish(self, total: dict[int, tuple[Any, ...]]) -> list[NDArray[Any]]:
+        parts = [*total.values()]
+        arrays = [np.empty((len(self.numbers), *a.shape[1:]), a.dtype) for a in parts[0][1:]]
+        for numbers, *pieces in parts:
+            for array, piece in zip(arrays, pieces, strict=True):
+                array[numbers - self.numbers.start] = piece
+        return arrays
+
+
+class RowMoments(SideQuery):
+    """Returns each row's number of entries, and the sums of its values and of their squares."""
+
+    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+        return (
+            np.diff(matrix.indptr),
+            sum_rows(matrix, matrix.data),
+            sum_rows(matrix, matrix.data**2),
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class SolveSide(SideQuery):
+    """Returns the best factors of each row, and its loss."""
+
+    fixed: FixedSide
+
+    @property
+    def label(self) -> str:
+        return "items" if self.numbers.start else "users"
+
+    def evaluate(self, matrix: Any) -> tuple[Any, ...]:
+        return self.fixed.solve(matrix)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ALSState(State):
+    """State of `ALSSolver`."""
+
+    solved: NDArray[np.float32]  # the factors of the side that was solved last
+    items: NDArray[np.float32] | None = None  # set at the end, when `solved` holds the users
+    n_rounds: int = 0
+
+
+@dataclass(frozen=True)
+class ALSSolver(Solver[ALSState]):
+    """Solves for the users and the items in turn, beginning and ending with the users."""
+
+    objective: Objective
+    n_users: int
+    n_items: int
+    n_factors: int
+    max_iter: int
+    seed: int
+
+    def start(self) -> ALSState:
+        shape = self.n_items, self.n_factors + (not self.objective.is_implicit)
+        items = np.random.default_rng(self.seed).standard_normal(shape, np.float32)
+        items[:, self.n_factors :] = 0.0
+        return ALSState(solved=items * np.float32(0.1 / math.sqrt(self.n_factors)))
+
+    def ask(self, state: ALSState) -> SolveSide:
+        sides = range(self.n_users), range(self.n_users, self.n_users + self.n_items)
+        return SolveSide(sides[state.n_rounds % 2], FixedSide.of(state.solved, self.objective))
+
+    def tell(self, state: ALSState, query: Any, answer: list[Any]) -> ALSState:
+        (solved, losses), fixed = answer, query.fixed
+        n_factors, is_last = self.n_factors, state.n_rounds == 2 * self.max_iter
+        penalty = self.objective.regularization * fixed.squares[:n_factors].sum()
+        value = float(losses.sum() + penalty + _BIAS_PENALTY * np.square(fixed.biases).sum())
+        if not (math.isfinite(value) and np.isfinite(solved).all()):
+            raise FitError("the factors overflowed: rescale the values, for example with np.log1p")
+        return ALSState(
+            solved=solved,
+            items=state.solved @ fixed.rotation if is_last else None,
+            n_rounds=state.n_rounds + 1,
+            n_iter=state.n_rounds // 2,
+            value=value,
+            reason=ALL_ROUNDS if is_last else "",
+        )

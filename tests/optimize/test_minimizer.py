@@ -1,0 +1,154 @@
+"""`Minimizer` finds SciPy's optimum in every topology, and catches faulty losses at once."""
+
+from __future__ import annotations
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.optimize
+from sklearn.exceptions import ConvergenceWarning
+from sklearn.pipeline import make_pipeline
+from support.custom import make_survival, weibull
+
+import dask_dml as dml
+from dask_dml.errors import FitError, IncompatibleError
+from dask_dml.optimize import Minimizer
+from dask_dml.preprocessing import TableVectorizer
+
+X, Y = make_survival(2_000)
+START = np.zeros(5)
+
+
+def find_lowest(X, y):
+    options = {"ftol": 1e-15}
+    return scipy.optimize.minimize(weibull, START, (X, y), "L-BFGS-B", True, options=options).fun
+
+
+def squared(theta, X, y):
+    errors = X @ theta - y
+    return (errors**2).sum() / 2, X.T @ errors
+
+
+@pytest.mark.parametrize("n_rows", [2_000, pytest.param(200_000, marks=pytest.mark.slow)])
+def test_lbfgs_reaches_scipys_optimum_in_25_rounds(n_rows):
+    X, y = make_survival(n_rows)
+    model = Minimizer(weibull, START).fit(da.from_array(X, (n_rows // 7, -1)), y)
+    assert model.loss_ * n_rows == pytest.approx(find_lowest(X, y), rel=1e-8)
+    assert len(model.history_) <= 25
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [{}, {"topology": "peer-to-peer"}, {"topology": "hybrid"}, {"consistency": "async"}],
+    ids=str,
+)
+@pytest.mark.sampled(2)
+def test_sgd_gets_close_in_every_topology(plan):
+    model = Minimizer(weibull, START, solver="sgd", runtime=dml.Runtime("local", **plan))
+    model.fit(da.from_array(X, ((900, 0, 1, 1_099), -1)), Y)
+    assert weibull(model.theta_, X, Y)[0] == pytest.approx(find_lowest(X, Y), rel=2e-3)
+    assert len(model.history_) == model.n_iter_
+
+
+def test_theta_and_samples_may_have_any_shape_and_y_is_optional():
+    def distance(theta, X, y):
+        assert y is None
+        theta -= X.mean(axis=0)  # Modifying theta is harmless.
+        return len(X) * (theta**2).sum() + ((X - X.mean(axis=0)) ** 2).sum(), 2 * len(X) * theta
+
+    images = X.reshape(-1, 2, 2)
+    found = Minimizer(distance, np.zeros((2, 2))).fit(images).theta_
+    np.testing.assert_allclose(found, images.mean(axis=0), atol=1e-6)
+
+
+def test_encoded_tables_arrive_as_sparse_matrices():
+    table = pd.DataFrame({"shop": ["a", "b", "c", "a"] * 50})
+    y = table["shop"].map({"a": 1.0, "b": 2.0, "c": 4.0})
+    model = make_pipeline(TableVectorizer(), Minimizer(squared, np.zeros(3))).fit(table, y)
+    np.testing.assert_allclose(model[-1].theta_, [1.0, 2.0, 4.0], atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("solver", "shift", "tol"), [("lbfgs", 2.0, 1e-7), ("lbfgs", 500.0, 1e-7), ("sgd", 2.0, 5e-3)]
+)
+@pytest.mark.sampled(1)
+def test_badly_scaled_features_do_not_stop_a_solver_early(solver, shift, tol):
+    scaled = (X + np.array([0.0, 0.0, 0.0, shift])) * [1.0, 1e-2, 1.0, 2e4]
+    model = Minimizer(weibull, START, solver=solver).fit(scaled, Y)
+    assert weibull(model.theta_, scaled, Y)[0] == pytest.approx(find_lowest(X, Y), rel=tol)
+
+
+def test_sgd_gives_each_row_the_same_weight_in_blocks_of_any_size():
+    y = np.repeat([0.0, 1.0], [900, 100])
+    model = Minimizer(squared, [0.0], solver="sgd", batch_size=10, local_steps=4)
+    assert model.fit(da.ones((1_000, 1), chunks=((900, 100), 1)), y).theta_ == pytest.approx(
+        0.1, 0.1
+    )
+
+
+@pytest.mark.parametrize("start", [np.zeros(4), np.arange(4.0)])
+def test_a_perfect_fit_in_single_precision_converges(start):
+    def single(theta, X, y):
+        return squared(theta.astype(np.float32), X, y)
+
+    features = X.astype(np.float32)
+    model = Minimizer(single, start).fit(features, features @ np.arange(4, dtype=np.float32))
+    np.testing.assert_allclose(model.theta_, np.arange(4), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "match"),
+    [
+        (lambda loss, gradient, n, theta: (loss / n, gradient / n), "sums and not means"),
+        (lambda loss, gradient, n, theta: (loss + 9.0, gradient), "does not add up"),
+        (lambda loss, gradient, n, theta: (np.nan, gradient), "NaN or infinite at the start"),
+        (lambda loss, gradient, n, theta: (loss, gradient[:, None]), r"shape \(5, 1\)"),
+        (lambda loss, gradient, n, theta: (np.ones(n), gradient), "its sum over the rows"),
+        (lambda loss, gradient, n, theta: loss, "the pair"),
+        (lambda loss, gradient, n, theta: (loss, gradient * [1, 1, 2, 1, 1]), "entry 2 of theta"),
+        (lambda loss, gradient, n, theta: (loss + 9 * n * theta @ theta, gradient), "finite diff"),
+    ],
+)
+def test_a_faulty_loss_is_refused_with_the_remedy(spoil, match):
+    def loss(theta, X, y):
+        return spoil(*weibull(theta, X, y), len(X), theta)
+
+    with pytest.raises(IncompatibleError, match=match):
+        Minimizer(loss, START).fit(X, Y)
+
+
+def test_a_loss_with_kinks_can_skip_the_check():
+    def absolute(theta, X, y):
+        return np.abs(theta - X).sum(), np.where(theta >= X, 1.0, -1.0).sum(axis=0)
+
+    counts = np.random.default_rng(0).poisson(2.0, (1_000, 1))
+    with pytest.raises(IncompatibleError, match="check_loss=False"):
+        Minimizer(absolute, [0.0]).fit(counts)
+    model = Minimizer(absolute, [0.0], solver="sgd", check_loss=False).fit(counts)
+    assert model.theta_ == pytest.approx([2.0], abs=0.02)
+
+
+def test_fits_that_do_not_converge_say_so():
+    with pytest.warns(ConvergenceWarning, match="raise max_iter"):
+        Minimizer(weibull, START, max_iter=2).fit(X, Y)
+    with pytest.raises(FitError, match="learning_rate=1e"):
+        Minimizer(weibull, START, solver="sgd", learning_rate=1e3).fit(X, Y)
+    with pytest.raises(IncompatibleError, match="use solver='sgd'"):
+        Minimizer(weibull, START, runtime=dml.Runtime(consistency="async")).fit("no such data")
+
+
+@pytest.mark.parametrize("solver", ["lbfgs", "sgd"])
+@pytest.mark.sampled(1)
+def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_path):
+    def interrupt(event):
+        if getattr(event, "round", -1) == 3:
+            raise KeyboardInterrupt
+
+    model = Minimizer(weibull, START, solver=solver, checkpoint=tmp_path / "kept")
+    with pytest.raises(KeyboardInterrupt):
+        model.set_params(callbacks=[interrupt]).fit(X, Y)
+    model.set_params(callbacks=()).fit(X, Y).save(tmp_path / "model")
+    assert "checkpoint-resumed" in set(model.faults_["kind"])
+    expected = Minimizer(weibull, START, solver=solver).fit(X, Y).theta_
+    np.testing.assert_array_equal(dml.load_model(tmp_path / "model").theta_, expected)
