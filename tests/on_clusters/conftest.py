@@ -273,7 +273,8 @@ class OnRound:
         self.busy: list[str] = []
 
     def __call__(self, event: Any) -> None:
-        if isinstance(event, RoundEnded) and event.round == self.number:
+        # A driver that takes over from a lost one repeats some rounds.
+        if isinstance(event, RoundEnded) and event.round == self.number and not self.done:
             self.busy = sorted(event.result.busy_s)
             self.action()
             self.done = True

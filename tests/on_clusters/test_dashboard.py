@@ -76,6 +76,24 @@ def page():
 
 
 @pytest.mark.slow
+def test_an_open_page_shows_a_dead_worker_at_its_next_refresh(client, page, held_fit):
+    wait_until(lambda: "dml-dashboard" in client.run_on_scheduler(_names_of_plugins), "a page")
+    # The page's clock stands still, so that a busy machine cannot use up its second.
+    page.clock.install(time=0)
+    page.clock.pause_at(3_600)
+    wait_until(lambda: last_fit(client).get("workers"), "the fit's workers")
+    page.goto(address_of(client, "dml"))
+    page.get_by_text("at work").first.wait_for()
+    worker, pid = sorted(client.run(os.getpid).items())[0]
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: "worker-lost" in str(last_fit(client)["faults"]), "the scheduler knows")
+    assert not page.get_by_text("worker-lost").count()
+    page.clock.run_for(500)
+    page.get_by_text("worker-lost").first.wait_for()
+    assert "lost" in page.locator("tr", has_text=worker).first.inner_text()
+
+
+@pytest.mark.exhaustive  # This needs an idle machine.
 def test_the_picture_changes_within_a_second_of_a_workers_death(client, page, held_fit):
     wait_until(lambda: "dml-dashboard" in client.run_on_scheduler(_names_of_plugins), "a page")
     page.goto(address_of(client, "dml"))
