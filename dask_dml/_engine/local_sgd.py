@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.query import Step, SumRecord, count_bytes
 from dask_dml._engine.solver import NotFiniteError, Solver, State, check_convergence
@@ -46,8 +47,9 @@ class LocalSteps(Protocol):
     """A `Query` that takes SGD steps on the rows ``first::stride`` of a block; see `StepSums`.
 
     This is all that SGD knows of a model. It must be a dataclass with the fields ``state``,
-    ``start``, ``stop``, ``epoch``, ``first`` and ``stride``. The steps are those from ``start`` up
-    to but excluding ``stop``, counted over all blocks.
+    ``start``, ``stop``, ``epoch``, ``first``, ``stride`` and ``mean_rows``. The steps are those
+    from ``start`` up to but excluding ``stop``, counted over all blocks. ``mean_rows`` is the mean
+    size of a block; see `balance_steps`.
     """
 
     @property
@@ -69,6 +71,24 @@ class LocalSteps(Protocol):
 
 
 Q = TypeVar("Q", bound=LocalSteps)
+
+
+def balance_steps(
+    rows: NDArray[np.int64], n_rows: int, mean_rows: float, batch_size: int
+) -> tuple[NDArray[np.int64], float]:
+    """Make a block of ``n_rows`` rows move the parameters as far as one of the mean size would.
+
+    Results are averaged by block size, so a block that also took more steps would count twice, and
+    SGD would converge to the wrong optimum (Wang et al. 2020, "Tackling the objective inconsistency
+    problem"). A small block therefore repeats its ``rows``, and a large one takes shorter steps.
+
+    Returns the rows to visit, and a factor of at most 1 for the learning rate.
+    """
+    if not len(rows):
+        return rows, 1.0
+    n_balanced = max(round(len(rows) * mean_rows / n_rows), 1)
+    ratio = math.ceil(n_balanced / batch_size) / math.ceil(len(rows) / batch_size)
+    return (np.resize(rows, n_balanced), 1.0) if ratio > 1.0 else (rows, ratio)
 
 
 @dataclass
@@ -195,6 +215,7 @@ class LocalDescent(Solver[DescentState], Generic[Q]):
             epoch=epoch,
             first=first,
             stride=stride,
+            mean_rows=self.n_rows / self.n_blocks,
         )
 
     def tell(self, state: DescentState, query: Any, answer: Any) -> DescentState:

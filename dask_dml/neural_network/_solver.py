@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.local_sgd import balance_steps
 from dask_dml._engine.query import Block, Query, SumRecord
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
 from dask_dml.errors import FitError
@@ -63,6 +64,7 @@ class TrainReplicas(Query[Updates]):
     n_parts: int
     progress: tuple[float, float]  # the fractions of the fit that are done before and after this
     fraction: float  # of all rows
+    mean_rows: float  # of the blocks
 
     what, order, is_bulky, is_aggregate = "local steps", 1, True, True
 
@@ -79,13 +81,14 @@ class TrainReplicas(Query[Updates]):
         rows = rng.permutation(n_rows)[self.part :: self.n_parts]
         if len(rows) < 2:  # Batch normalisation fails on a single row.
             return Updates(0, {}, 0.0, 0.0)
+        visited, rate_factor = balance_steps(rows, n_rows, self.mean_rows, recipe.batch_size)
         batches = np.array_split(
-            rows, min(math.ceil(len(rows) / recipe.batch_size), len(rows) // 2)
+            visited, min(math.ceil(len(visited) / recipe.batch_size), len(visited) // 2)
         )
         progress = np.linspace(*self.progress, len(batches), endpoint=False)
         warm_up = np.minimum(np.arange(1, len(batches) + 1) / _WARM_UP_STEPS, 1.0)
         # Averaging removes noise as a larger batch would, so Adam's square-root scaling applies.
-        peak = recipe.learning_rate * math.sqrt(len(self.blocks))
+        peak = rate_factor * recipe.learning_rate * math.sqrt(len(self.blocks))
         rates = peak * warm_up * (1.0 + np.cos(np.pi * progress)) / 2.0
         seeds = rng.integers(2**62, size=(self.n_parts, len(batches)))[self.part]
         if recipe.classes is None:
@@ -102,7 +105,10 @@ class TrainReplicas(Query[Updates]):
                 for name, after in get_weights(module).items()
                 if after.dtype.kind == "f"
             }
-        return Updates(len(rows), changes, loss, float(weight[rows].sum()))
+        n_repeats = len(visited) / len(rows)
+        return Updates(
+            len(rows), changes, loss / n_repeats, float(weight[visited].sum()) / n_repeats
+        )
 
 
 def _subtract(after: NDArray[Any], before: NDArray[Any]) -> NDArray[Any]:
@@ -170,10 +176,11 @@ class LocalSGD(Solver[NetworkState]):
         blocks = groups[
             np.random.default_rng([self.recipe.seed, epoch]).permutation(len(groups))[turn]
         ]
-        fraction = sum(self.summary.row_chunks[b] for b in blocks) / (n_parts * self.summary.n_rows)
+        n_rows = sum(self.summary.row_chunks[b] for b in blocks)
+        sizes = n_rows / (n_parts * self.summary.n_rows), n_rows / len(blocks)
         progress = state.n_rounds / n_rounds, (state.n_rounds + 1) / n_rounds
         return TrainReplicas(
-            self.recipe, state.weights, blocks, epoch, part, n_parts, progress, fraction
+            self.recipe, state.weights, blocks, epoch, part, n_parts, progress, *sizes
         )
 
     def tell(self, state: NetworkState, query: Any, answer: Updates) -> NetworkState:

@@ -185,7 +185,7 @@ class Minimizer(RunParameters, Estimator):
             query = Curvature(objective, theta, block, batch_size, 1e-4 if self.check_loss else 0.1)
             curvature = run.executor.ask(query, 0).total
             eta = float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
-        request = MiniBatchSteps(objective, seed, batch_size, n_rows / n_blocks, theta[None, None])
+        request = MiniBatchSteps(objective, seed, batch_size, theta[None, None])
         progress = DescentProgress(
             0.0, self.max_iter, _PATIENCE, True, eta, _FINAL_FRACTION * eta, self._tol
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Self
@@ -9,7 +10,7 @@ from typing import Any, Self
 import numpy as np
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.local_sgd import StepSums
+from dask_dml._engine.local_sgd import StepSums, balance_steps
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
@@ -81,7 +82,6 @@ class MiniBatchSteps(Query[StepSums]):
     objective: Objective
     seed: int
     batch_size: int
-    mean_rows: float  # of a block
     state: Array  # theta, shape (1, 1, d)
     eta: float = 0.0
     start: float = 1.0
@@ -89,6 +89,7 @@ class MiniBatchSteps(Query[StepSums]):
     epoch: int = 0
     first: int = 0
     stride: int = 1
+    mean_rows: float = math.nan  # of a block
 
     what, order, is_aggregate, has_validation = "SGD steps", 1, True, False
 
@@ -106,16 +107,15 @@ class MiniBatchSteps(Query[StepSums]):
         n_rows, theta, total = len(block.y), self.state[0, 0], 0.0
         rng = np.random.default_rng([self.seed, block.number, self.epoch, self.first])
         rows = rng.permutation(np.arange(self.first, n_rows, self.stride))
+        # A short batch takes a shorter step, so it is the rows that count, and not the batches.
+        rows, eta_factor = balance_steps(rows, n_rows, self.mean_rows, 1)
         with single_threaded_blas(), np.errstate(all="ignore"):
             for first in range(0, len(rows), self.batch_size):
                 value, gradient = self.objective(theta, block, rows[first:][: self.batch_size])
-                # The last batch may be short, and its step is then shorter too.
-                theta = theta - self.eta / self.batch_size * gradient
+                theta = theta - eta_factor * self.eta / self.batch_size * gradient
                 total += value
             losses = np.array([n_rows * total / max(len(rows), 1)])
-            # A larger block has already taken more steps, so its change gets no larger weight.
-            change = self.mean_rows * (theta - self.state)
-            return StepSums(n_rows, n_rows * self.state + change, losses)
+            return StepSums(n_rows, n_rows * theta[None, None], losses)
 
 
 @dataclass(frozen=True, eq=False)

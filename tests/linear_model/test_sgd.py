@@ -203,3 +203,15 @@ def test_a_short_last_block_does_not_make_blocks_unlike():
     model = SGDClassifier(max_iter=1, tol=None, runtime=LOCAL)
     model.fit(da.from_array(X, chunks=(250, -1)), da.from_array(y, chunks=250))
     assert model.history_.attrs["why"] == ""
+
+
+@pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (1, 1, 3_998)])
+@pytest.mark.parametrize("batch", [{}, {"batch_size": 4_000, "learning_rate": "constant"}])
+def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch):
+    X = np.random.default_rng(0).normal(size=(4_000, 2))
+    y = X @ [1.0, 2.0] + (np.arange(4_000) >= 3_000) * (4.0 + 4.0 * X[:, 0])
+    model = SGDRegressor(max_iter=60, tol=None, eta0=0.3 if batch else 0.01, **batch)
+    model.fit(da.from_array(X, (chunks, -1)), y)
+    expected = sk.LinearRegression().fit(X, y)
+    np.testing.assert_allclose(model.coef_, expected.coef_, atol=0.1)
+    np.testing.assert_allclose(model.intercept_, expected.intercept_, atol=0.1)

@@ -101,6 +101,13 @@ def test_a_regressor_follows_weights_and_the_shape_of_y():
     np.testing.assert_allclose(model.predict(X), y, atol=0.1)
 
 
+def test_every_row_counts_the_same_in_blocks_of_any_size():
+    y, chunks = np.repeat([0.0, 1.0], 1_000) + np.tile([-3.0, 3.0], 1_000), (1_000, *[200] * 5)
+    model = TorchRegressor(lambda: nn().Linear(1, 1), epochs=20, learning_rate=0.02)
+    model.fit(da.ones((2_000, 1), chunks=(chunks, 1)), y)
+    assert model.predict([[1.0]]) == pytest.approx(0.5, abs=0.1)
+
+
 def test_integers_reach_an_embedding_and_frozen_weights_stay(torch):
     def make_module():
         embedding = torch.nn.Embedding.from_pretrained(torch.eye(5))
