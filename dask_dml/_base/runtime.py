@@ -20,6 +20,7 @@ from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._engine.query import Executor
+from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.paths import refuse_url
 from dask_dml.errors import IncompatibleError
 
@@ -251,6 +252,14 @@ class Runtime:
         if self.client is None and not is_in_task():
             return current_client()
         return self.client
+
+
+def check_runtime_and_callbacks(estimator: Any) -> None:
+    """Raise TypeError if an estimator's ``runtime`` or ``callbacks`` is of the wrong type."""
+    if not isinstance(estimator.runtime, Runtime | None):
+        raise wrong_argument(estimator, "runtime", "a dask_dml.Runtime or None", TypeError)
+    if not (isinstance(estimator.callbacks, Sequence) and all(map(callable, estimator.callbacks))):
+        raise wrong_argument(estimator, "callbacks", "a list of functions of an event", TypeError)
 
 
 def _cluster(client: Client | Literal["local"] | None) -> Client | None:

@@ -63,8 +63,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
     Everything else is returned unchanged. For inputs that the user must convert first, a DataError
     explains how.
     """
-    if type(values).__module__.startswith("dask_dml.privacy."):
-        values._refuse()
+    if hasattr(type(values), "_refuse_reading"):  # a `PrivateTable`
+        values._refuse_reading()
     module = type(values).__module__.partition(".")[0]
     if module == "xarray":
         if not hasattr(type(values), "data"):

@@ -26,7 +26,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import Storable, get_object_state
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.block_source import Source
 from dask_dml._data.dask_arrays import map_rows
@@ -455,16 +455,10 @@ class Estimator(FitsNearWorkers, Storable):
     def _check_arguments(self) -> None:
         """Raise an error for invalid or incompatible parameters, before any data is read."""
         check_parameters(self)
-        callbacks, location = self.callbacks, self.checkpoint
-        has_functions = isinstance(callbacks, Sequence) and all(map(callable, callbacks))
-        has_location = isinstance(location, Checkpoint | str | Path | None)
-        for name, is_valid, wanted in (
-            ("runtime", isinstance(self.runtime, Runtime | None), "a dask_dml.Runtime or None"),
-            ("callbacks", has_functions, "a list of functions of an event"),
-            ("checkpoint", has_location, "a path, a URL, a dask_dml.Checkpoint or None"),
-        ):
-            if not is_valid:
-                raise wrong_argument(self, name, wanted, TypeError)
+        check_runtime_and_callbacks(self)
+        if not isinstance(self.checkpoint, Checkpoint | str | Path | None):
+            expected = "a path, a URL, a dask_dml.Checkpoint or None"
+            raise wrong_argument(self, "checkpoint", expected, TypeError)
         if self.runtime is not None:
             self._check_plan(self.runtime.plan)
 

@@ -18,7 +18,7 @@ from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import Storable
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
 from dask_dml._data.inputs import open_rows, open_with_target
@@ -157,6 +157,7 @@ class PrivateModel(Storable):
 
     def _check_arguments(self, X: Any, y: Any) -> Runtime:
         check_parameters(self)
+        check_runtime_and_callbacks(self)
         name = f"privacy.{type(self).__name__}"
         if not isinstance(X, PrivateTable):
             raise IncompatibleError(
@@ -170,11 +171,7 @@ class PrivateModel(Storable):
                 f"y must be the name of a column in the schema {[*X._schema]}, found {given}: add "
                 "the range or categories of the target, and of at least one more column"
             )
-        if not (isinstance(self.callbacks, Sequence) and all(map(callable, self.callbacks))):
-            raise wrong_argument(self, "callbacks", "a list of functions of an event", TypeError)
-        runtime = Runtime() if self.runtime is None else self.runtime
-        if not isinstance(runtime, Runtime):
-            raise wrong_argument(self, "runtime", "a dask_dml.Runtime or None", TypeError)
+        runtime = self.runtime or Runtime()
         if runtime.driver == "worker" or not runtime.plan.is_default:
             raise IncompatibleError(
                 f"{name} needs synchronous sums, and its driver stays with the ledger, but it has "

@@ -159,7 +159,7 @@ class PrivateTable:
             f"epsilon={self._epsilon:g}, delta={self._delta:g}, unit={self._unit!r})"
         )
 
-    def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def _refuse_reading(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise IncompatibleError(
             "the rows of a PrivateTable may not be read, counted or sent elsewhere: pass it "
             "directly to the fit of privacy.LogisticRegression or privacy.LinearRegression, "
@@ -167,7 +167,7 @@ class PrivateTable:
         )
 
     # These are the ways in which estimators, ours and others, get at their input.
-    __array__ = __len__ = __iter__ = __getitem__ = __reduce__ = _refuse
+    __array__ = __len__ = __iter__ = __getitem__ = __reduce__ = _refuse_reading
 
     def __bool__(self) -> bool:
         return True
