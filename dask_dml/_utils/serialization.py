@@ -18,7 +18,9 @@ import re
 import struct
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
+from datetime import date
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import msgpack
 import numpy as np
@@ -175,6 +177,11 @@ def _tag_builtin(value: Any) -> tuple[str, Any] | None:
         return "complex", [float(value.real), float(value.imag)]
     if isinstance(value, bytes):
         return "bytes", value.hex()
+    # These tags are qualified, since "date" and "uuid" are likely to be keys of a dict of columns.
+    if type(value) is date:
+        return "datetime.date", value.isoformat()
+    if isinstance(value, UUID):
+        return "uuid.UUID", str(value)
     if isinstance(value, np.dtype):
         return "dtype", value.str
     if isinstance(value, type) and issubclass(value, np.generic):
@@ -198,6 +205,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **_SCALARS,
     "bytes": bytes.fromhex,
     "complex": lambda parts: complex(*parts),
+    "datetime.date": date.fromisoformat,
     "dtype": np.dtype,
     "float": float,
     "frozenset": frozenset,
@@ -207,6 +215,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "slice": lambda parts: slice(*parts),
     "tuple": tuple,
     "type": lambda code: np.dtype(code).type,
+    "uuid.UUID": lambda text: UUID(str(text)),
 }
 _TAGS = {*_READERS, "array", "object"}
 

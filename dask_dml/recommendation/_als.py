@@ -54,7 +54,7 @@ class ALS(RunParameters, Estimator):
     ----------
     user, item : str
         The names of the columns with the ids, which may have any type. To save the model, they
-        must be numbers, strings, tuples of these, or timestamps without a time zone.
+        must be numbers, strings, UUIDs, dates, tuples of these, or timestamps without a time zone.
     value : str, optional
         The name of the column with the counts or the ratings. By default, each row counts as 1.
     implicit : bool

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
@@ -131,6 +133,8 @@ def test_similar_items_are_the_nearest_others(model):
         pd.Series([2**63 + 1, 2**63 + 2, 5], dtype="uint64"),
         pd.Series([7, 8, 9], dtype="Int64"),
         pd.Series([("a", 1), "b", 3]),
+        pd.Series([UUID(int=number) for number in (7, 8, 9)]),
+        pd.Series(pd.date_range("2026-01-01", periods=3).date),
     ],
     ids=lambda ids: str(ids.dtype),
 )
