@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dask_dml._engine.query import Step, SumRecord, count_bytes
 from dask_dml._engine.solver import NotFiniteError, Solver, State, check_convergence
@@ -27,6 +26,8 @@ _ADAPTIVE_FACTOR = 5.0
 _MIN_ETA = 1e-6
 OVERFLOW = "overflow"
 _FIRST_STEPS = 16.0  # SGD steps that each block takes before the parameters are first averaged
+# The fraction of the total weight that the smallest blocks may lose; see `find_max_full_steps`.
+_MAX_LOST_WEIGHT = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +48,8 @@ class LocalSteps(Protocol):
     """A `Query` that takes SGD steps on the rows ``first::stride`` of a block; see `StepSums`.
 
     This is all that SGD knows of a model. It must be a dataclass with the fields ``state``,
-    ``start``, ``stop``, ``epoch``, ``first``, ``stride`` and ``mean_rows``. The steps are those
-    from ``start`` up to but excluding ``stop``, counted over all blocks. ``mean_rows`` is the mean
-    size of a block; see `balance_steps`.
+    ``start``, ``stop``, ``epoch``, ``first`` and ``stride``. The steps are those from ``start`` up
+    to but excluding ``stop``, counted over all blocks.
     """
 
     @property
@@ -73,22 +73,20 @@ class LocalSteps(Protocol):
 Q = TypeVar("Q", bound=LocalSteps)
 
 
-def balance_steps(
-    rows: NDArray[np.int64], n_rows: int, mean_rows: float, batch_size: int
-) -> tuple[NDArray[np.int64], float]:
-    """Make a block of ``n_rows`` rows move the parameters as far as one of the mean size would.
+def find_max_full_steps(row_chunks: Sequence[int], batch_size: int) -> float:
+    """Return the most steps per epoch that a block may take at the full learning rate.
 
-    Results are averaged by block size, so a block that also took more steps would count twice, and
-    SGD would converge to the wrong optimum (Wang et al. 2020, "Tackling the objective inconsistency
-    problem"). A small block therefore repeats its ``rows``, and a large one takes shorter steps.
-
-    Returns the rows to visit, and a factor of at most 1 for the learning rate.
+    Blocks are averaged by size, so one that also moved further would have a weight that grows with
+    the square of its size, and SGD would converge to the wrong optimum (Wang et al. 2020, "Tackling
+    the objective inconsistency problem"). Blocks above this limit therefore take shorter steps.
+    Those below it lose some weight, which we allow so that a few tiny ones do not slow all others.
     """
-    if not len(rows):
-        return rows, 1.0
-    n_balanced = max(round(len(rows) * mean_rows / n_rows), 1)
-    ratio = math.ceil(n_balanced / batch_size) / math.ceil(len(rows) / batch_size)
-    return (np.resize(rows, n_balanced), 1.0) if ratio > 1.0 else (rows, ratio)
+    sizes = np.sort(row_chunks)
+    fractions, steps = sizes / sizes.sum(), np.ceil(sizes / batch_size)
+    # With the limit L, a block loses ``fraction * (1 - steps / L)`` if that is positive. The total
+    # loss is the largest such sum over the k smallest blocks, so each k gives a bound on L.
+    excess, moved = fractions.cumsum() - _MAX_LOST_WEIGHT, (fractions * steps).cumsum()
+    return float((moved[excess > 0.0] / excess[excess > 0.0]).min())
 
 
 @dataclass
@@ -215,7 +213,6 @@ class LocalDescent(Solver[DescentState], Generic[Q]):
             epoch=epoch,
             first=first,
             stride=stride,
-            mean_rows=self.n_rows / self.n_blocks,
         )
 
     def tell(self, state: DescentState, query: Any, answer: Any) -> DescentState:

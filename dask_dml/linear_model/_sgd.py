@@ -22,7 +22,7 @@ from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, val
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
-from dask_dml._engine.local_sgd import DescentProgress, LocalDescent
+from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
 from dask_dml._engine.solver import MAX_ITER
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
@@ -38,6 +38,8 @@ from dask_dml.linear_model._solvers.executor_wrappers import blaming_workers
 # models would drift apart, and their average would be worse than any one of them.
 _MAX_HETEROGENEITY = 0.2
 _FEW_STEPS = 20
+# Below this, the blocks are so alike that the large ones may dominate, which converges faster.
+_NEGLIGIBLE_HETEROGENEITY = 0.01
 # The learning rate is reported as too high if the objective exceeds that of an all-zero model by
 # this factor.
 _DIVERGENCE_FACTOR = 2.0
@@ -274,6 +276,9 @@ class _StochasticDescent(LinearEstimator):
                 f"{type(self).__name__}(validation_fraction={validation_fraction}) leaves none of "
                 f"{summary.n_rows} rows to train on: lower it, or pass more rows"
             )
+        max_full_steps = math.inf
+        if summary.heterogeneity > _NEGLIGIBLE_HETEROGENEITY:
+            max_full_steps = find_max_full_steps(summary.row_chunks, rule.batch_size)
         return StepRequest(
             rule=rule,
             class_weight=class_weight,
@@ -282,6 +287,7 @@ class _StochasticDescent(LinearEstimator):
             is_shuffled=self.shuffle,
             validation_fraction=validation_fraction,
             state=state,
+            max_full_steps=max_full_steps,
             stop=clock,
         )
 

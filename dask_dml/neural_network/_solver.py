@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.local_sgd import balance_steps
 from dask_dml._engine.query import Block, Query, SumRecord
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
 from dask_dml.errors import FitError
@@ -64,7 +63,7 @@ class TrainReplicas(Query[Updates]):
     n_parts: int
     progress: tuple[float, float]  # the fractions of the fit that are done before and after this
     fraction: float  # of all rows
-    mean_rows: float  # of the blocks
+    mean_block_rows: float  # the mean size of ``blocks``
 
     what, order, is_bulky, is_aggregate = "local steps", 1, True, True
 
@@ -81,7 +80,7 @@ class TrainReplicas(Query[Updates]):
         rows = rng.permutation(n_rows)[self.part :: self.n_parts]
         if len(rows) < 2:  # Batch normalisation fails on a single row.
             return Updates(0, {}, 0.0, 0.0)
-        visited, rate_factor = balance_steps(rows, n_rows, self.mean_rows, recipe.batch_size)
+        visited, rate_factor = self._balance(rows, n_rows)
         batches = np.array_split(
             visited, min(math.ceil(len(visited) / recipe.batch_size), len(visited) // 2)
         )
@@ -105,10 +104,25 @@ class TrainReplicas(Query[Updates]):
                 for name, after in get_weights(module).items()
                 if after.dtype.kind == "f"
             }
-        n_repeats = len(visited) / len(rows)
+        # Repeated rows must not count for more in the reported loss.
+        mean_visits = len(visited) / len(rows)
         return Updates(
-            len(rows), changes, loss / n_repeats, float(weight[visited].sum()) / n_repeats
+            len(rows), changes, loss / mean_visits, float(weight[visited].sum()) / mean_visits
         )
+
+    def _balance(self, rows: NDArray[Any], block_rows: int) -> tuple[NDArray[Any], float]:
+        """Return the rows to visit and a factor for the learning rate, so all replicas move as far.
+
+        Replicas are averaged by size, so one that also took more steps would have too much weight.
+        A small block therefore repeats its rows, and a large one takes shorter steps.
+        """
+        n_wanted = round(len(rows) * self.mean_block_rows / block_rows)
+        own_steps, wanted_steps = (
+            max(math.ceil(n / self.recipe.batch_size), 1) for n in (len(rows), n_wanted)
+        )
+        if wanted_steps > own_steps:
+            return np.resize(rows, n_wanted), 1.0
+        return rows, wanted_steps / own_steps
 
 
 def _subtract(after: NDArray[Any], before: NDArray[Any]) -> NDArray[Any]:
@@ -177,10 +191,10 @@ class LocalSGD(Solver[NetworkState]):
             np.random.default_rng([self.recipe.seed, epoch]).permutation(len(groups))[turn]
         ]
         n_rows = sum(self.summary.row_chunks[b] for b in blocks)
-        sizes = n_rows / (n_parts * self.summary.n_rows), n_rows / len(blocks)
+        fraction, mean_rows = n_rows / (n_parts * self.summary.n_rows), n_rows / len(blocks)
         progress = state.n_rounds / n_rounds, (state.n_rounds + 1) / n_rounds
         return TrainReplicas(
-            self.recipe, state.weights, blocks, epoch, part, n_parts, progress, *sizes
+            self.recipe, state.weights, blocks, epoch, part, n_parts, progress, fraction, mean_rows
         )
 
     def tell(self, state: NetworkState, query: Any, answer: Updates) -> NetworkState:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import field, replace
 from typing import Any, Literal, Self
 
@@ -13,7 +14,12 @@ from sklearn.utils import check_random_state
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.local_sgd import DescentProgress, DescentState, LocalDescent
+from dask_dml._engine.local_sgd import (
+    DescentProgress,
+    DescentState,
+    LocalDescent,
+    find_max_full_steps,
+)
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
 from dask_dml._utils.param_validation import (
@@ -42,6 +48,9 @@ _DEFAULT_TOL = {"lbfgs": 1e-8, "sgd": 1e-5}
 _PATIENCE, _FINAL_FRACTION = 2, 0.01
 # The default step size is half of 1 / curvature. It is capped, since a loss may have no curvature.
 _MAX_LEARNING_RATE = 0.5
+# SGD has diverged if the loss has grown by this factor. It is large because the loss at the start
+# is known only for a few rows.
+_DIVERGENCE_FACTOR = 1e12
 # If the magnitudes of the features differ by more than this factor, theta is rescaled. Features far
 # from zero remain nearly collinear, and can make L-BFGS stop early, so its tolerance is cut too.
 _MAX_MAGNITUDE_RATIO, _BADLY_SCALED_TOL = 50.0, 1e-4
@@ -138,7 +147,8 @@ class Minimizer(RunParameters, Estimator):
         with self._open_run(rows) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
             block, tol = int(np.argmax(run.source.row_chunks)), self._tol
-            run.executor.ask(CheckLoss(objective, theta, block, self.check_loss), 0)
+            check = CheckLoss(objective, theta, block, self.check_loss)
+            start_loss = run.executor.ask(check, 0).total
             if self.learning_rate is None and _is_badly_scaled(summary.total):
                 scales = run.executor.ask(GradientScales(objective, theta, block), 0).total
                 objective, theta = replace(objective, scales=scales), theta / scales
@@ -148,7 +158,7 @@ class Minimizer(RunParameters, Estimator):
                 state, passes = run.train(solver, run.describe("lbfgs", "custom"), summary)
                 theta = state.search.point
             else:
-                state = self._descend(run, summary, objective, theta, block)
+                state = self._descend(run, summary, objective, theta, block, start_loss)
                 theta, passes = state.tables.ravel(), 1.0 + state.n_iter
         self.theta_, self.loss_ = (
             (theta * objective.scales).reshape(start.shape),
@@ -176,6 +186,7 @@ class Minimizer(RunParameters, Estimator):
         objective: Objective,
         theta: Array,
         block: int,
+        start_loss: float,
     ) -> DescentState:
         n_rows, n_blocks = summary.total.n_rows, len(run.source.row_chunks)
         seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
@@ -185,20 +196,22 @@ class Minimizer(RunParameters, Estimator):
             query = Curvature(objective, theta, block, batch_size, 1e-4 if self.check_loss else 0.1)
             curvature = run.executor.ask(query, 0).total
             eta = float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
-        request = MiniBatchSteps(objective, seed, batch_size, theta[None, None])
+        # A short batch takes a shorter step, so the limit is in rows and not in batches.
+        max_full_rows = find_max_full_steps(run.source.row_chunks, batch_size=1)
+        request = MiniBatchSteps(objective, seed, batch_size, max_full_rows, theta[None, None])
         progress = DescentProgress(
             0.0, self.max_iter, _PATIENCE, True, eta, _FINAL_FRACTION * eta, self._tol
         )
         descent = LocalDescent(request, progress, self.local_steps, None, n_rows, n_blocks)
-        try:
-            return run.descend(
-                descent, run.describe("stochastic gradient descent", "custom"), summary
-            )
-        except NotFiniteError:
-            raise FitError(
-                f"Minimizer's loss became NaN or infinite during SGD with learning_rate={eta:.3g}: "
-                "pass a smaller one, standardise the features, or look for rows that give log(0)"
-            ) from None
+        spec = run.describe("stochastic gradient descent", "custom")
+        with suppress(NotFiniteError):
+            state = run.descend(descent, spec, summary)
+            if state.value < _DIVERGENCE_FACTOR * max(abs(start_loss), 1.0):
+                return state
+        raise FitError(
+            f"Minimizer's loss became NaN or enormous during SGD with learning_rate={eta:.3g}: "
+            "pass a smaller one, standardise the features, or look for rows that give log(0)"
+        )
 
     def _check_arguments(self) -> None:
         super()._check_arguments()

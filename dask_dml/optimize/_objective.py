@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Self
@@ -10,7 +9,7 @@ from typing import Any, Self
 import numpy as np
 
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.local_sgd import StepSums, balance_steps
+from dask_dml._engine.local_sgd import StepSums
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
@@ -82,6 +81,7 @@ class MiniBatchSteps(Query[StepSums]):
     objective: Objective
     seed: int
     batch_size: int
+    max_full_rows: float  # larger blocks take shorter steps; see `find_max_full_steps`
     state: Array  # theta, shape (1, 1, d)
     eta: float = 0.0
     start: float = 1.0
@@ -89,7 +89,6 @@ class MiniBatchSteps(Query[StepSums]):
     epoch: int = 0
     first: int = 0
     stride: int = 1
-    mean_rows: float = math.nan  # of a block
 
     what, order, is_aggregate, has_validation = "SGD steps", 1, True, False
 
@@ -107,12 +106,12 @@ class MiniBatchSteps(Query[StepSums]):
         n_rows, theta, total = len(block.y), self.state[0, 0], 0.0
         rng = np.random.default_rng([self.seed, block.number, self.epoch, self.first])
         rows = rng.permutation(np.arange(self.first, n_rows, self.stride))
-        # A short batch takes a shorter step, so it is the rows that count, and not the batches.
-        rows, eta_factor = balance_steps(rows, n_rows, self.mean_rows, 1)
+        eta = self.eta * min(self.max_full_rows / max(n_rows, 1), 1.0)
         with single_threaded_blas(), np.errstate(all="ignore"):
             for first in range(0, len(rows), self.batch_size):
                 value, gradient = self.objective(theta, block, rows[first:][: self.batch_size])
-                theta = theta - eta_factor * self.eta / self.batch_size * gradient
+                # The last batch may be short, and its step is then shorter too.
+                theta = theta - eta / self.batch_size * gradient
                 total += value
             losses = np.array([n_rows * total / max(len(rows), 1)])
             return StepSums(n_rows, n_rows * theta[None, None], losses)
@@ -173,22 +172,26 @@ class Curvature(Inspect):
 
 @dataclass(frozen=True, eq=False)
 class CheckLoss(Inspect):
-    """Raises an error if the loss function is faulty. Without ``is_smooth``, it is only called."""
+    """Returns the mean loss of a few rows, or raises an error if the loss function is faulty.
+
+    Without ``is_smooth``, the loss and the gradient need only be finite.
+    """
 
     is_smooth: bool
 
     is_aggregate = True
 
-    def examine(self, block: Block, rows: Any, rng: Any) -> int:
+    def examine(self, block: Block, rows: Any, rng: Any) -> float:
         if block.sample_weight is not None:
             raise _invalid("gets no sample weights, but the dataset has some: pass its X and y")
-        check_finite(np.append(*self.objective(self.theta, block, rows)))
+        value, gradient = self.objective(self.theta, block, rows)
+        check_finite(np.append(value, gradient))
         if self.is_smooth:
             self._check_sum(block, rows)
             # Terms that are missing from a gradient often vanish at a start such as zero.
             for theta in (self.theta, self.theta * 1.01 + 0.01 * rng.random(len(self.theta))):
                 self._check_gradient(theta, block, rows, rng)
-        return len(rows)
+        return float(value) / len(rows)
 
     def _check_sum(self, block: Block, rows: Any) -> None:
         if len(rows) < 2:

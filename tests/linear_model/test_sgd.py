@@ -215,3 +215,16 @@ def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch):
     expected = sk.LinearRegression().fit(X, y)
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=0.1)
     np.testing.assert_allclose(model.intercept_, expected.intercept_, atol=0.1)
+
+
+@pytest.mark.parametrize("small", [0, 1, 2])
+def test_empty_and_tiny_blocks_neither_slow_nor_upset_the_others(small):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(4_000, 30)) / 2 + rng.normal(size=(4_000, 1))
+    y = X[:, 0] + 5.0 + rng.normal(size=4_000)
+    lazy = da.from_array(X, ((4_000 - 19 * small, *[small] * 19), -1))
+    for loss in ("squared_error", "huber"):
+        whole = SGDRegressor(loss=loss, max_iter=50, tol=None).fit(X, y).score(X, y)
+        assert (
+            SGDRegressor(loss=loss, max_iter=50, tol=None).fit(lazy, y).score(X, y) > whole - 0.02
+        )

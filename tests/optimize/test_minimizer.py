@@ -152,3 +152,16 @@ def test_an_interrupted_fit_resumes_to_the_same_bits_and_is_saved(solver, tmp_pa
     assert "checkpoint-resumed" in set(model.faults_["kind"])
     expected = Minimizer(weibull, START, solver=solver).fit(X, Y).theta_
     np.testing.assert_array_equal(dml.load_model(tmp_path / "model").theta_, expected)
+
+
+@pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (0, 1, 3, 3_996)])
+def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chunks):
+    y, ones = np.repeat([0.0, 1.0], [3_000, 1_000]), da.ones((4_000, 1), chunks=(chunks, 1))
+    model = Minimizer(squared, [0.0], solver="sgd").fit(ones, y)
+    assert model.theta_ == pytest.approx(0.25, abs=0.03)
+
+
+def test_a_loss_that_explodes_but_stays_finite_is_an_error():
+    features = np.random.default_rng(0).normal(size=(200, 1))
+    with pytest.raises(FitError, match="NaN or enormous"):
+        Minimizer(squared, [0.0], solver="sgd", learning_rate=1e3).fit(features, features[:, 0])

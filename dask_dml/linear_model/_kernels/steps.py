@@ -76,7 +76,7 @@ def stepper(value: Any, index: Any) -> Callable[..., None]:
         target=read_only(1),
     )
     clock = types.float64, types.float64
-    arguments = record(StepRule), rows, writable(2), *clock, types.float64, writable(3), writable(1)
+    arguments = record(StepRule), rows, writable(2), *clock, writable(3), writable(1)
     run: Callable[..., None] = compiled(_run_steps, types.void(*arguments))
     return run
 
@@ -196,7 +196,6 @@ def _run_steps(
     class_weight: Array,
     clock: float,
     pace: float,
-    eta_factor: float,
     state: Array,
     losses: Array,
 ) -> None:
@@ -204,7 +203,7 @@ def _run_steps(
 
     `clock` is the global step count at the first step, and determines the learning rate. It
     advances by `pace` per step, to include the steps that other blocks take in parallel. See
-    `balance_steps` for `eta_factor`, and `StepRequest` for the other arguments.
+    `StepRequest` for the other arguments.
     """
     data, indices, indptr = rows.data, rows.indices, rows.indptr
     weight, order, target = rows.weight, rows.order, rows.target
@@ -215,22 +214,21 @@ def _run_steps(
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
-    scale, scale_sum, rate, mean_pace = 1.0, 0.0, rule.eta, pace / eta_factor
+    scale, scale_sum, eta = 1.0, 0.0, rule.eta_factor * rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
     is_dense, line = len(indptr) == 0, LINE_BYTES // data.itemsize
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
         if rule.schedule == OPTIMAL:
-            rate = 1.0 / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
+            eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
         elif rule.schedule == INVERSE:
-            rate = rule.eta * exp(-rule.power * log(clock))
+            eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
         if rule.schedule < PASSIVE:
             # Blocks that run in parallel need larger steps to make as much progress as they would
             # one after another. Averaging over the blocks cancels the extra noise.
-            raised = min(mean_pace * rate, mean_pace / (rule.curvature * clock), rule.safe_eta)
-            rate = max(rate, raised)
-        eta = eta_factor * rate
+            sequential = pace * eta / rule.eta_factor
+            eta = max(eta, min(sequential, pace / (rule.curvature * clock), rule.safe_eta))
         for at in range(start, stop):
             i = order[at]
             first = i * n_columns if is_dense else np.int64(indptr[i])

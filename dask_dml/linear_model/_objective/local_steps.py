@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
-from dask_dml._engine.local_sgd import StepSums, balance_steps
+from dask_dml._engine.local_sgd import StepSums
 from dask_dml._matrix.operations import as_csr
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import CONSTANT, StepRule
@@ -34,6 +34,7 @@ class StepRequest(EncodedQuery[StepSums]):
     # - the cumulative L1 penalty applied so far;
     # - the previous step, for momentum.
     state: Array
+    max_full_steps: float = math.inf  # see `find_max_full_steps`
     # This request covers the step numbers from `start` up to but excluding `stop`, counted over all
     # blocks. The learning rate depends on the step number.
     start: float = 1.0
@@ -42,7 +43,6 @@ class StepRequest(EncodedQuery[StepSums]):
     # Each block takes steps on its rows ``first::stride``.
     first: int = 0
     stride: int = 1
-    mean_rows: float = math.nan  # of a block
 
     what = "one step per sample"
     is_aggregate = True
@@ -69,14 +69,15 @@ class StepRequest(EncodedQuery[StepSums]):
         """Run SGD on one block."""
         n_rows = len(block.target)
         order, validation = self._order(n_rows)
-        order, eta_factor = balance_steps(order, n_rows, self.mean_rows, self.batch_size)
         state = self.state.copy()
-        losses = self._run(self.rule, block, order, eta_factor, state)
+        n_steps = max(math.ceil(n_rows / self.batch_size), 1)
+        rule = self.rule._replace(eta_factor=min(self.max_full_steps / n_steps, 1.0))
+        losses = self._run(rule, block, order, state)
         if self.validation_fraction:
             no_update_rule = self.rule._replace(
                 schedule=CONSTANT, eta=0.0, absolute=0.0, momentum=0.0, average_from=0.0
             )
-            losses = self._run(no_update_rule, block, validation, 1.0, state[:1])
+            losses = self._run(no_update_rule, block, validation, state[:1])
         return StepSums(n_rows, n_rows * state, n_rows * losses)
 
     def _order(self, n_rows: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -92,12 +93,7 @@ class StepRequest(EncodedQuery[StepSums]):
         return rows, validation
 
     def _run(
-        self,
-        rule: StepRule,
-        block: EncodedBlock,
-        order: NDArray[np.int64],
-        eta_factor: float,
-        state: Array,
+        self, rule: StepRule, block: EncodedBlock, order: NDArray[np.int64], state: Array
     ) -> Array:
         """Run SGD over the rows in `order`, updating `state` in place; return the mean losses."""
         from dask_dml.linear_model._kernels.steps import StepRows, stepper
@@ -112,7 +108,7 @@ class StepRequest(EncodedQuery[StepSums]):
         losses = np.zeros(state.shape[1])
         take_steps = stepper(data.dtype, indices.dtype)
         rows = StepRows(data, indices, indptr, weight, order, target)
-        take_steps(rule, rows, self.class_weight, *clock, eta_factor, state, losses)
+        take_steps(rule, rows, self.class_weight, *clock, state, losses)
         return losses / max(len(order), 1)
 
 

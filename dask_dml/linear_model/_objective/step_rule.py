@@ -58,6 +58,7 @@ class StepRule(NamedTuple):
     has_intercept: bool
     average_from: float  # step number at which averaging starts; 0 disables averaging
     batch_size: int
+    eta_factor: float = 1.0  # multiplies the rate of the schedule; see `find_max_full_steps`
 
     def initial_state(self, theta: Array, clock: float) -> Array:
         """Build the SGD state at step `clock`, as if the parameters had always been `theta`."""
