@@ -30,6 +30,9 @@ from dask_dml._engine.loop import RoundEnded
 from dask_dml.linear_model import LogisticRegression
 
 N_WORKERS = 2
+# Libraries and models stay loaded after a test, and Dask pauses a worker for good at 80 % of its
+# memory limit. A worker that has grown beyond this is therefore replaced.
+MAX_IDLE_BYTES = 600 * 2**20
 
 
 def tasks_of(client: Client) -> set[Any]:
@@ -123,8 +126,10 @@ def await_nannies(cluster: LocalCluster, client: Client) -> None:
 def restore(cluster: LocalCluster, client: Client) -> None:
     """Scale the cluster back to its two workers."""
     await_nannies(cluster, client)
+    memory_bytes = [info["metrics"]["memory"] for info in fetch_workers(client).values()]
+    is_bloated = max(memory_bytes, default=0) > MAX_IDLE_BYTES
     # The nanny of a retired worker starts no other, so it is replaced.
-    if served(client) != set(cluster.workers) or len(cluster.workers) != N_WORKERS:
+    if is_bloated or served(client) != set(cluster.workers) or len(cluster.workers) != N_WORKERS:
         cluster.scale(0)
         wait_until(lambda: not cluster.workers and not workers_of(client), "no workers")
         cluster.scale(N_WORKERS)
