@@ -32,6 +32,7 @@ from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import (
     FrameEncoding,
     as_frame,
+    as_partition_argument,
     has_partitions,
     is_dask_frame,
     map_partitions,
@@ -157,8 +158,9 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         """
         frame, names = table.frame, table.columns
         if not table.is_raw:
+            converter = as_partition_argument(table.converter)
             frame = frame.map_partitions(
-                as_frame, table.converter, names, meta=table.source, enforce_metadata=False
+                as_frame, converter, names, meta=table.source, enforce_metadata=False
             )
         if fitted:
             frame = self._select(frame)

@@ -40,7 +40,13 @@ from dask_dml._data.dask_arrays import (
     known_lengths,
     map_rows,
 )
-from dask_dml._data.dask_frames import as_predictions, is_of_frame, map_frame, open_blocks
+from dask_dml._data.dask_frames import (
+    as_partition_argument,
+    as_predictions,
+    is_of_frame,
+    map_frame,
+    open_blocks,
+)
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._distributed.locality import load_into_this_process
@@ -201,7 +207,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             import dask.dataframe as dd
 
             frame = dd.from_dask_array(blocks) if frame is None else frame
-            return frame.map_partitions(M.pipe, sent_once_if_large(apply), meta=empty)
+            shared = as_partition_argument(sent_once_if_large(apply))
+            return frame.map_partitions(M.pipe, shared, meta=empty)
         is_aligned = is_of_frame(rows.X) and not _are_files(X)
         if is_aligned and isinstance(empty, np.ndarray) and empty.ndim <= 2:
             columns = pd.RangeIndex(empty.shape[1]) if empty.ndim == 2 else None

@@ -13,11 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import copy
 from typing import Any
 
 import dask.dataframe as dd
 import numpy as np
 from dask._collections import new_collection
+from dask._task_spec import GraphNode
 from dask.dataframe.dask_expr._categorical import Categorize
 from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, Projection, are_co_aligned
 from dask.dataframe.dask_expr._merge import Merge
@@ -26,6 +28,7 @@ from dask.dataframe.dask_expr._repartition import Repartition
 from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
 from dask.task_spec import DataNode, Task, TaskRef
+from dask.typing import Key
 from dask.utils import get_default_shuffle_method
 
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
@@ -142,6 +145,21 @@ def count_partitions(frame: Any) -> int:
     needs, and so deadlocks in Python 3.11.
     """
     return int(frame.optimize(fuse=False).npartitions)
+
+
+def extract_tasks(frame: dd.DataFrame | dd.Series) -> dict[Key, object]:
+    """Return the tasks of a frame, in a form that the graph of a dask array can include.
+
+    When a frame depends on a Delayed, Dask files that task under a new key, but the task itself
+    keeps the old one. The array optimiser relies on the two being equal when it fuses a chain of
+    tasks, as it does for a frame with one partition.
+    """
+    tasks = dict(frame.__dask_graph__())
+    for key, task in tasks.items():
+        if isinstance(task, GraphNode) and task.key != key:
+            tasks[key] = copy(task)  # `substitute` would not rename an Alias or a List.
+            tasks[key].key = key
+    return tasks
 
 
 def has_arbitrary_order(frame: Any) -> bool:

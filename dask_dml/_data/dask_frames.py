@@ -19,7 +19,6 @@ import numpy as np
 from dask.base import tokenize
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import Alias
 
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.dask_arrays import LazyRows, known_lengths, with_whole_samples
@@ -225,7 +224,8 @@ class EncodedRows(LazyRows):
         frame, columns = self.encoding.frame, [*(self.columns if columns is None else columns)]
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         if self.typed_frame is None:
-            result = frame.map_partitions(as_frame, self.encoding.converter, columns, meta=meta)
+            converter = as_partition_argument(self.encoding.converter)
+            result = frame.map_partitions(as_frame, converter, columns, meta=meta)
         else:
             result = self.typed_frame.copy()
             result.columns = columns
@@ -276,9 +276,8 @@ def as_predictions(rows: Any, model: Any = None) -> Any:
     )
     frame, dtype = rows.encoding.frame, "str" if is_text else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)
-    series = frame.map_partitions(
-        _as_series, rows.encoding.converter, dtype, meta=meta, token="predict"
-    )
+    converter = as_partition_argument(rows.encoding.converter)
+    series = frame.map_partitions(_as_series, converter, dtype, meta=meta, token="predict")
     return PredictedSeries(series, rows)
 
 
@@ -334,6 +333,23 @@ def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
     )
 
 
+def as_partition_argument(
+    converter: Callable[[Any], Any] | Delayed,
+) -> Callable[[Any], Any] | Delayed:
+    """Prepare a function, which may be Delayed, to be an argument of ``frame.map_partitions``.
+
+    Dask files the last task of a Delayed argument under a new key without renaming the task, and
+    then cannot fuse it in ``frame.to_dask_array()``. We append a task in the form of a tuple, which
+    has no key of its own.
+    """
+    if not isinstance(converter, Delayed):
+        return converter
+    key = f"converter-{tokenize(converter.key)}"
+    dependency: Any = converter  # Delayed does not match the annotations of `from_collections`.
+    graph = HighLevelGraph.from_collections(key, {key: (unchanged, converter.key)}, [dependency])
+    return Delayed(key, graph)
+
+
 def _apply_in_turn(first: Callable[[Any], Any], second: Callable[[Any], Any], part: Any) -> Any:
     return second(first(part))
 
@@ -381,7 +397,12 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     """
     import dask.dataframe as dd
 
-    from dask_dml._compat.dask import count_partitions, freeze_partitions, share_source
+    from dask_dml._compat.dask import (
+        count_partitions,
+        extract_tasks,
+        freeze_partitions,
+        share_source,
+    )
 
     frames: dict[int, dict[str, FramePartitions]] = {}
     frozen = freeze_partitions(*(parts.frame for parts in given.values()))
@@ -412,10 +433,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
             # We optimise the graph only if there is a single group of frames. If several groups
             # were optimised separately, each of them would read their common source again.
             joined = joined.optimize()
-        for key, task in dict(joined.__dask_graph__()).items():
-            # `dd.from_delayed` creates Alias tasks whose own key differs from their key in the
-            # graph. Task fusion would lose them, so we recreate each one with the graph's key.
-            tasks[key] = Alias(key, task.target) if isinstance(task, Alias) else task
+        tasks |= extract_tasks(joined)
         is_known = lengths is not None and len(lengths) == joined.npartitions
         converted.append((alike, joined, lengths if is_known else (np.nan,) * joined.npartitions))
     arrays = {}

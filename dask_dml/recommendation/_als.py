@@ -20,7 +20,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.dask_arrays import join_chunks
-from dask_dml._data.dask_frames import is_dask_frame
+from dask_dml._data.dask_frames import as_partition_argument, is_dask_frame
 from dask_dml._data.inputs import Rows
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummaryQuery
@@ -170,7 +170,8 @@ class ALS(RunParameters, Estimator):
         scorer, frame = self._make_scorer(), open_table(X, [self.user, self.item])
         if not is_dask_frame(frame):
             return scorer.predict(frame).to_numpy()
-        return frame.map_partitions(_call, sent_once_if_large(scorer.predict), meta=(None, "f8"))
+        predict = as_partition_argument(sent_once_if_large(scorer.predict))
+        return frame.map_partitions(_call, predict, meta=(None, "f8"))
 
     def recommend(self, k: int = 10, users: Any = None, exclude: Any = None) -> Any:
         """Return the best items of each user, as a lazy frame that is computed on the workers.

@@ -18,6 +18,7 @@ from dask_dml._data.conversion import read_local_features, unwrap_array
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
+    as_partition_argument,
     bind_converter,
     compose_converters,
     freeze_frames,
@@ -162,7 +163,9 @@ def join_features(
     ):
         converter = bind_converter(partial(_as_table, columns, names), converters)
         meta = stack_frames(metas, joined._meta.index, names)
-        typed = joined.map_partitions(_call, converter, meta=meta, enforce_metadata=False)
+        typed = joined.map_partitions(
+            _call, as_partition_argument(converter), meta=meta, enforce_metadata=False
+        )
         if any(map(has_non_numeric_values, metas)):
             return typed
     for meta in metas:
