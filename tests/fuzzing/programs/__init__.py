@@ -25,6 +25,7 @@ from sklearn.pipeline import Pipeline
 
 import dask_dml as dml
 from dask_dml._base import jobs
+from dask_dml._data import compute
 from dask_dml._distributed.link import Link
 
 from . import catalogue
@@ -41,6 +42,7 @@ SPLITS = {
 }
 # A model that has learnt from the targets of other rows loses 0.4 of accuracy or 0.7 of R2.
 SCORE_SLACK = 0.2
+ROW_METHODS = ("predict", "predict_proba", "decision_function", "transform", "shap_values")
 
 
 @cache
@@ -59,6 +61,8 @@ def attempt(random, folder) -> None:
             if random.random() < 0.5:  # The client seems to be far away, so workers drive the fits.
                 place.enter_context(patch.object(jobs, "runs_its_workers", lambda _: False))
                 place.enter_context(patch.object(jobs, "measure_link", lambda _: Link(0.03)))
+        if random.random() < 0.5:  # The models seem to be large, so each gets a task of its own.
+            place.enter_context(patch.object(compute, "_SMALL_BYTES", 0))
         Program(random, folder).run(without=IN_PROCESS_ONLY if is_on_cluster else ())
 
 
@@ -217,7 +221,7 @@ class Program:
     # Each use compares lazy results with those of the same model for the rows in pandas.
 
     def uses(self):
-        uses = ["attach", "attach", "write", "restore", "pairs"]
+        uses = ["attach", "attach", "write", "restore", "pairs", "compute_alone", "new_file"]
         uses += ["arrays"] * ({*self.features.columns} <= {*NUMBERS, "gappy"})
         uses += ["transform"] * isinstance(self.model, Pipeline)
         if is_clusterer(self.model):
@@ -252,6 +256,23 @@ class Program:
         path = self.folder / f"written{len(self.steps)}"
         self.ids.to_frame().assign(new=self.model.predict(self.X)).to_parquet(path)
         self.assert_attached(pd.read_parquet(path))
+
+    def compute_alone(self):
+        self.assert_computes_alone(self.X)
+
+    def new_file(self):
+        path = self.folder / f"new{len(self.steps)}.parquet"
+        self.rows.to_parquet(path, index=False)
+        self.assert_computes_alone(dd.read_parquet(path)[self.features.columns])
+
+    def assert_computes_alone(self, X):
+        """Compute a result with nothing attached to it, so that Dask can fuse all of its tasks."""
+        method = self.pick("method", [name for name in ROW_METHODS if hasattr(self.model, name)])
+        lazy = getattr(self.model, method)(X)
+        if isinstance(lazy, dd.Series) and self.pick("form", ["series", "array"]) == "array":
+            lazy = lazy.to_frame().to_dask_array()[:, 0]
+        # A shuffled frame has no fixed order of rows.
+        self.assert_same(np.sort(lazy.compute(), axis=0), np.sort(self.expect(method), axis=0))
 
     def probabilities(self):
         probabilities = self.model.predict_proba(self.X)
