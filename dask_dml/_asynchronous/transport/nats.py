@@ -104,7 +104,7 @@ class MQTransport(Transport):
 
     def close(self) -> None:
         if self._runner.is_started():
-            self._runner.run_sync(self._client.close)
+            self._runner.run_sync(self._disconnect)
             self._runner.stop()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
@@ -124,6 +124,14 @@ class MQTransport(Transport):
             # the subscriptions, so only a second one guarantees that they are active.
             await self._client.flush()
             await self._client.flush()
+
+    async def _disconnect(self) -> None:
+        # The client first sends what it has buffered, which fails or hangs if the broker is lost.
+        try:
+            async with asyncio.timeout(_LOST_S):
+                await self._client.close()
+        except Exception as error:  # noqa: BLE001 - the type depends on the state of the socket
+            await self._note_error(error)
 
     async def _note_error(self, error: Exception) -> None:
         self._last_error = error

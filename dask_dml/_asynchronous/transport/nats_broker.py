@@ -11,15 +11,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import dask
+import psutil
 
 from dask_dml._asynchronous.transport.sockets import open_port
 from dask_dml.errors import TransportError
 
 _START_TIMEOUT_S = 20.0
+_STOP_TIMEOUT_S = 10.0
 # This program restarts the server if it dies. It kills the server when its own standard input
 # closes, so the server cannot outlive this process. The server's configuration contains a secret
 # token, so it goes into a private folder; other users could read a command-line argument.
@@ -27,7 +29,7 @@ _SUPERVISOR = """
 import os, pathlib, signal, subprocess, sys, tempfile, threading
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 closed = threading.Event()
-threading.Thread(target=lambda: (sys.stdin.read(), closed.set())).start()
+threading.Thread(target=lambda: (sys.stdin.read(1), closed.set())).start()
 with tempfile.TemporaryDirectory() as folder:
     settings = pathlib.Path(folder, "nats.conf")
     settings.write_text(os.environ["DML_BROKER"])
@@ -105,6 +107,16 @@ class LocalBroker:
 
     def stop(self) -> None:
         """Stop the server. A later call to `start` restarts it at the same URL."""
-        if self._process is not None:
-            self._process.communicate()
-            self._process = None
+        supervisor = self._process
+        if supervisor is None:
+            return
+        try:
+            # Closing the pipe is not enough, since a forked child of this process keeps it open.
+            supervisor.communicate(b"\n", _STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            with suppress(psutil.NoSuchProcess):
+                for server in psutil.Process(supervisor.pid).children(recursive=True):
+                    server.kill()
+            supervisor.kill()
+            supervisor.wait(_STOP_TIMEOUT_S)
+        self._process = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import threading
 import time
@@ -12,6 +13,7 @@ import numpy as np
 import psutil
 import pytest
 from distributed.security import Security
+from support.clusters import wait_until
 from support.requirements import skip_unless_in_ci
 from support.wires import MemoryNetwork
 
@@ -141,6 +143,38 @@ def test_mq_goes_on_when_the_broker_was_killed_and_started_again(broker):
     finally:
         here.close()
         there.close()
+
+
+def test_mq_closes_although_the_broker_never_takes_its_last_messages(broker, monkeypatch):
+    before = set(threading.enumerate())
+    wire = open_transport("mq", HOST, echo, url=broker.url)
+    close = wire._client.close
+
+    async def close_and_hang():
+        await asyncio.shield(close())
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(wire._client, "close", close_and_hang)
+    monkeypatch.setattr("dask_dml._asynchronous.transport.nats._LOST_S", 0.2)
+    wire.close()
+    assert set(threading.enumerate()) <= before
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("broker")
+def test_a_broker_whose_supervisor_is_frozen_is_killed(monkeypatch, tmp_path):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr("dask_dml._asynchronous.transport.nats_broker._STOP_TIMEOUT_S", 2.0)
+    frozen = LocalBroker(HOST)
+    frozen.start()
+    psutil.Process(frozen._process.pid).suspend()
+    frozen.stop()
+
+    def is_refused():
+        with socket.socket() as connection:
+            return connection.connect_ex(frozen._address) != 0
+
+    wait_until(is_refused, "the broker has ended")
 
 
 def test_ports_brokers_and_settings_that_do_not_work_are_named(monkeypatch):
