@@ -20,6 +20,7 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Protocol, TypeAlias, TypeVar
 
+from dask_dml._asynchronous.progress import Heartbeat, ProgressBoard, SweepLog
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.query import Block
 from dask_dml._utils.typing import Array
@@ -153,8 +154,24 @@ class Rendezvous:
         self._blocked_s, self._last_error_s = 0.0, -math.inf
         self._n_joined = 0
         self._result: Message | None = None
+        self._board = ProgressBoard(now)
+        self._is_stopped = False
 
     def handle(self, message: Message) -> Message:
+        """Handle a message from a peer or from the driver, and return the reply."""
+        if message.kind == "status":
+            status = self._board.get_status(message.values["first_sweep"])
+            return Message("status", status._asdict())
+        if message.kind == "stop":
+            self._is_stopped = True
+        if self._is_stopped:
+            return Message("unknown")
+        if message.kind == "heartbeat":
+            self._board.record(Heartbeat(**message.values))
+            return Message("continue", {"heartbeat_s": self._board.heartbeat_s})
+        return self._update_membership(message)
+
+    def _update_membership(self, message: Message) -> Message:
         """Handle a peer's message. Reply with the active peers, or the result if the fit ended."""
         values = message.values
         number = values.get("member", -1)
@@ -183,6 +200,7 @@ class Rendezvous:
     def remove_worker(self, worker: str) -> None:
         """Remove the peers that ran on a worker that has left."""
         self._peers = {n: m for n, m in self._peers.items() if m.worker != worker}
+        self._board.remove_worker(worker)
 
     def _join(self, worker: str, address: str, blocks: tuple[int, ...]) -> int:
         for peer in list(self._peers.values()):
@@ -249,6 +267,7 @@ class Registration:
     def __init__(self, worker: str, address: str, blocks: tuple[int, ...]) -> None:
         self.number = -1
         self.view = View()
+        self.sweep_log = SweepLog()
         self.result: Message | None = None
         self.worker, self._address, self.blocks = worker, address, blocks
 
@@ -330,24 +349,12 @@ class Registration:
 class Trainer(Protocol):
     """A distributed training algorithm, implemented as a dataclass that is sent to every peer."""
 
+    @property
+    def what(self) -> str:
+        """Human-readable description of a sweep over the data, shown in ``history_``."""
+
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         """Return a peer's request handler, and a generator that trains and returns the result."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class TrainingResult:
-    """The outcome of a parameter-server or peer-to-peer fit; every block reports the same one."""
-
-    # The final message of the fit, which contains:
-    # - `arrays["point"]`: the final parameters.
-    # - `arrays["objectives"]`: the objective after each pass or round.
-    # - `values["passes"]`: the number of passes over the data.
-    # - `values["n_back"]`: the number of steps that were too large and had to be rolled back.
-    result: Message
-    nbytes: int = 0  # total size of the arrays that the peers sent and received
-
-    def __add__(self, other: TrainingResult) -> TrainingResult:
-        return TrainingResult(self.result, self.nbytes + other.nbytes)
 
 
 class EpochEndedError(Exception):

@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 
 from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Start, Until
+from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message, decode, encode
 from dask_dml._utils import serialization
 
@@ -70,6 +71,10 @@ class ServerState(ABC):
         if self.result is not None:
             return self.result
         return self._next_task(peer) if peer in self._owners else Message("unknown")
+
+    @abstractmethod
+    def log_sweeps(self, log: SweepLog) -> None:
+        """Bring the log up to date, unless training has ended."""
 
     def _choose(self, peer: int) -> tuple[int, bool]:
         """Return the block that a peer should evaluate next, and whether it may start now.
@@ -138,6 +143,7 @@ class ServerHost:
         if message.kind == "update" and self.state.update(message):
             self._n_updates += 1
             self._unconfirmed.append(message)
+            self.state.log_sweeps(registration.sweep_log)
             if self._n_updates % _MAX_REPLICA_LAG == 0:
                 # Refresh the membership now and then, because another host may have finished the
                 # fit and died before notifying this one.

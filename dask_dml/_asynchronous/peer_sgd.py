@@ -52,6 +52,8 @@ class PeerDescent:
     mixing: str | Array | None = None
     groups: str | Sequence[Sequence[str]] | None = None
 
+    what = "SGD steps of peers"
+
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         peer = _DescendingPeer(self, registration)
         return peer.exchange.handle, peer.train()
@@ -91,6 +93,9 @@ class _DescendingPeer:
         for number in count():
             if self._state.reason:
                 break
+            if own == members[0]:
+                objectives = self._state.progress.objectives
+                self._registration.sweep_log.update(objectives, passes=len(objectives))
             query = self._descent.ask(self._state)
             sums = yield from self._sum_blocks(query, own)
             if own != leader:

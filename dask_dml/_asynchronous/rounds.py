@@ -1,16 +1,13 @@
-"""Reports the progress of a fit that has no synchronous rounds as if it had."""
+"""Numbers the rounds of a fit whose stages are partly synchronous and partly asynchronous."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import TrainingResult
-from dask_dml._engine.fault_events import FaultEvent
+from dask_dml._asynchronous.progress import Sweep
 from dask_dml._engine.loop import Callback, Event, RoundEnded, RunSpec, join_results
 from dask_dml._engine.query import A, Executor, Query, RoundResult
 
@@ -23,7 +20,7 @@ class Rounds:
     emit: Callback
     passes: float  # passes over the full data so far
     n_rounds: int = 0
-    # Results of the set-up queries. `add_sweeps` includes their time and traffic in its rounds.
+    # Results of the set-up queries. Their time and traffic count towards the next sweep.
     spent: list[RoundResult[Any]] = field(default_factory=list)
 
     def forward(self, event: Event) -> None:
@@ -34,32 +31,24 @@ class Rounds:
             self.n_rounds += 1
 
     def ask(self, executor: Executor, query: Query[A]) -> A:
-        """Run a set-up query, and save its time and traffic for `add_sweeps` to report later."""
+        """Run a set-up query, and save its time and traffic for `add_sweep` to report later."""
         result = executor.ask(query, self.n_rounds)
         self.spent.append(result)
         return result.total
 
-    def add_sweeps(
-        self, what: str, result: RoundResult[TrainingResult], faults: Sequence[FaultEvent]
-    ) -> None:
-        """Report each asynchronous sweep over the data to the callbacks as one round.
-
-        The total time and network traffic are divided evenly among the sweeps.
-        """
-        trained = result.total.result
-        objectives = trained.arrays["objectives"].tolist()
-        whole = join_results([*self.spent, replace(result, passes=trained.values["passes"])])
-        fraction = 1.0 / len(objectives)
-        part = replace(
-            whole,
-            seconds=fraction * whole.seconds,
-            busy_s={worker: fraction * busy_s for worker, busy_s in whole.busy_s.items()},
-            nbytes=round(fraction * whole.nbytes),
-            faults=(),
+    def add_sweep(self, what: str, sweep: Sweep, cost: RoundResult[None]) -> None:
+        """Report an asynchronous sweep over the data to the callbacks as one round."""
+        result = join_results([*self.spent, cost])
+        self.spent.clear()
+        event = RoundEnded(
+            run=self.run,
+            round=self.n_rounds,
+            order=1,
+            what=what,
+            objective=sweep.objective,
+            gap=np.nan,
+            n_iter=sweep.number + 1,
+            passes=self.passes + result.passes,
+            result=result,
         )
-        sweep = partial(RoundEnded, self.run, round=0, order=1, what=what, gap=np.nan, n_iter=0)
-        for number, objective in enumerate(objectives, 1):
-            if number == len(objectives):
-                part = replace(part, faults=(*whole.faults, *faults))
-            passes = self.passes + fraction * whole.passes
-            self.forward(sweep(objective=objective, passes=passes, result=part))
+        self.forward(event)

@@ -2,14 +2,17 @@
 
 Each peer is a task that holds some data blocks and lives for the whole fit. Its logic is written
 as generators, called *programs*; see `membership`. The task's thread runs the training loop, and
-the transport's threads run the handlers of incoming requests.
+the transport's threads run the handlers of incoming requests. One more thread sends heartbeats, and
+learns from the replies whether the fit was stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import CancelledError
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -28,20 +31,19 @@ from dask_dml._asynchronous.membership import (
     Responder,
     Start,
     Trainer,
-    TrainingResult,
     Until,
 )
+from dask_dml._asynchronous.progress import Heartbeat
 from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.query import Block, Executor, Query, RoundResult, ShardResult, Stopwatch
+from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
 from dask_dml.errors import StaleRunError, TransportError
 
 T = TypeVar("T")
 
-# Interval at which a peer checks whether its fit is still running, in seconds.
-_CHECK_S = 2.0
+_HEARTBEAT_TIMEOUT_S = 2.0
 
 # A function that sends a message to `Rendezvous`, the registry of peers. It returns the reply, or
 # None on timeout.
@@ -79,7 +81,7 @@ class ClusterNetwork:
         future = in_loop(worker, asyncio.wait_for(request, timeout_s))
         try:
             reply = future.result()
-        except (TimeoutError, OSError):
+        except (OSError, RuntimeError, CancelledError):  # a timeout, or the worker is closing
             return None
         return Message("unknown") if reply is None else decode(reply)
 
@@ -91,6 +93,10 @@ class LocalNetwork:
         self._rendezvous, self._lock = Rendezvous(), threading.Lock()
         # Maps each address to the function that handles the messages sent to it.
         self._handlers: dict[str, Handler] = {RENDEZVOUS: self._ask_rendezvous}
+
+    def open(self) -> NetworkHandle:
+        """Connect the driver."""
+        return NetworkHandle(self, lambda message, _: self._ask_rendezvous(message))
 
     def _ask_rendezvous(self, message: Message) -> Message:
         with self._lock:
@@ -121,6 +127,14 @@ class LocalTransport(Transport):
 Network: TypeAlias = ClusterNetwork | LocalNetwork
 
 
+@dataclass(frozen=True, slots=True)
+class NetworkHandle:
+    """The driver's end of a network. Only ``network`` is sent to the peers."""
+
+    network: Network
+    ask_rendezvous: AskRendezvous
+
+
 class PeerRunner:
     """Drives the generators of one peer: its training loop and its request handlers.
 
@@ -133,19 +147,54 @@ class PeerRunner:
         self._turn = threading.Condition(threading.Lock())
         self._request_handler: Responder | None = None
         self._transport, self._ask_rendezvous = network.connect(self.handle_message)
-        self._since_check = Stopwatch()
+        self._registration = Registration(worker, self._transport.address, tuple(blocks))
+        self._has_ended = threading.Event()
+        self._n_sweeps_sent = 0
         self._n_steps = 0
         self.busy_s = 0.0
-        self.nbytes = 0  # total size of the arrays in sent messages and their replies
+        self.nbytes = 0  # total size of the arrays exchanged with other processes
 
     def train(self, trainer: Trainer) -> Message:
         """Train until the fit is over, and return its result."""
+        heartbeats = threading.Thread(target=self._keep_in_touch, name="dml-heartbeat", daemon=True)
         try:
-            registration = Registration(self._worker, self._transport.address, tuple(self._blocks))
-            self._request_handler, program = trainer.programs(registration)
-            return self._run(program)
+            heartbeats.start()
+            self._request_handler, program = trainer.programs(self._registration)
+            result = self._run(program)
+            self._send_heartbeat()  # The driver still needs the times of the latest sweeps.
+            return result
         finally:
+            self._has_ended.set()
             self._transport.close()
+
+    def _keep_in_touch(self) -> None:
+        """Send heartbeats until this peer ends, and end it if the fit was stopped."""
+        pause_s = 0.0
+        while not self._has_ended.wait(pause_s):
+            reply = self._send_heartbeat()
+            if reply is None:
+                pause_s = _HEARTBEAT_TIMEOUT_S
+            elif reply.kind == "unknown":
+                self._has_ended.set()
+            else:
+                pause_s = reply.values["heartbeat_s"]
+
+    def _send_heartbeat(self) -> Message | None:
+        first = self._n_sweeps_sent
+        heartbeat = Heartbeat(
+            address=self._transport.address,
+            worker=self._worker,
+            sent_s=time.perf_counter(),
+            steps=self._n_steps / len(self._blocks),
+            busy_s=self.busy_s,
+            nbytes=self.nbytes,
+            sweeps=self._registration.sweep_log.sweeps[first:],
+        )
+        message = Message("heartbeat", heartbeat._asdict())
+        reply = self._ask_rendezvous(message, _HEARTBEAT_TIMEOUT_S)
+        if reply is not None:
+            self._n_sweeps_sent = first + len(heartbeat.sweeps)
+        return reply
 
     def handle_message(self, message: Message) -> Message:
         """Handle a message from another peer and return the reply."""
@@ -179,6 +228,8 @@ class PeerRunner:
                 finally:
                     self.busy_s += watch.seconds  # includes the parameter server's computation
                     self._turn.notify_all()
+                if self._has_ended.is_set():
+                    raise StaleRunError("the fit that this task belongs to was interrupted")
                 if isinstance(step, Until):
                     result = self._turn.wait_for(step.condition, step.timeout_s)
                     continue
@@ -190,21 +241,15 @@ class PeerRunner:
 
     def _perform(self, step: Call | OnBlock | Start) -> Any:
         if isinstance(step, OnBlock):
-            if self._since_check.seconds > _CHECK_S:
-                # This message reports progress to the scheduler. The reply is "unknown" if the fit
-                # was interrupted. Dask cannot cancel a running task, so the task must stop itself.
-                values = {"worker": self._worker, "steps": self._n_steps / len(self._blocks)}
-                status = self._ask_rendezvous(Message("view", values), _CHECK_S)
-                if status is not None and status.kind == "unknown":
-                    raise StaleRunError("the fit that this task belongs to was interrupted")
-                self._since_check = Stopwatch()
             watch = Stopwatch()
             result = step.function(self._blocks[step.block])
             self.busy_s += watch.seconds
             self._n_steps += 1
             return result
         if isinstance(step, Start):
-            threading.Thread(target=self._run_secondary, args=(step.program,), daemon=True).start()
+            threading.Thread(
+                target=self._run_secondary, args=(step.program,), name="dml-peer", daemon=True
+            ).start()
             return None
         message = step.message
         if step.to == RENDEZVOUS:
@@ -215,13 +260,25 @@ class PeerRunner:
         if step.to == self._transport.address:
             return self.handle_message(message)
         reply = self._transport.call(step.to, message, step.timeout_s)
-        for sent in filter(None, (message, reply)):
-            self.nbytes += sum(array.nbytes for array in sent.arrays.values())
+        if not isinstance(self._transport, LocalTransport):
+            for sent in filter(None, (message, reply)):
+                self.nbytes += sum(array.nbytes for array in sent.arrays.values())
         return reply
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class PeerResult:
+    """The last message of a fit, which is the same for every block; see `TrainingResult`."""
+
+    message: Message
+    nbytes: int = 0  # total size of the arrays that the peers sent and received
+
+    def __add__(self, other: PeerResult) -> PeerResult:
+        return PeerResult(self.message, self.nbytes + other.nbytes)
+
+
 @dataclass(frozen=True, slots=True)
-class TrainingQuery(Query[TrainingResult]):
+class TrainingQuery(Query[PeerResult]):
     """Turns each shard (a group of data blocks) into a peer that trains until the fit ends."""
 
     trainer: Trainer
@@ -232,7 +289,7 @@ class TrainingQuery(Query[TrainingResult]):
 
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[TrainingResult]:
+    ) -> ShardResult[PeerResult]:
         """Train on ``blocks`` as one of the peers, and return the result of the training."""
         own = {block.number: block for block in blocks}
         process = PeerRunner(own, self.network, worker)
@@ -240,14 +297,6 @@ class TrainingQuery(Query[TrainingResult]):
         with single_threaded_blas(), np.errstate(over="ignore", invalid="ignore"):
             result = process.train(self.trainer)
         first, *others = own
-        nodes = [((0, first), TrainingResult(result, process.nbytes))]
-        nodes += [((0, number), TrainingResult(result)) for number in others]
+        nodes = [((0, first), PeerResult(result, process.nbytes))]
+        nodes += [((0, number), PeerResult(result)) for number in others]
         return ShardResult(nodes, process.busy_s, worker)
-
-
-def train_peers(
-    executor: Executor, trainer: Trainer, transport: str
-) -> RoundResult[TrainingResult]:
-    """Start one peer per shard (group of data blocks), and wait until training has finished."""
-    with executor.open_network(transport) as network:
-        return executor.ask(TrainingQuery(trainer, network or LocalNetwork()))

@@ -37,6 +37,7 @@ from dask_dml._asynchronous.membership import (
     Responder,
 )
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
+from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.local_sgd import LocalDescent
 from dask_dml._utils.typing import Array
@@ -63,6 +64,8 @@ class AsynchronousDescent:
     is_quantised: bool = False  # whether updates are quantised from eight bytes per value to one
     # Maximum number of coefficients on one parameter server. Larger models use several servers.
     max_range_size: int = _MAX_RANGE_SIZE
+
+    what = "asynchronous SGD steps"
 
     @cached_property
     def key_ranges(self) -> list[slice]:
@@ -194,6 +197,9 @@ class KeyRangeState(ServerState):
         super().__init__(len(fit.fractions), staleness)
         self.state = fit.descent.request.state[:, :, columns]
 
+    def log_sweeps(self, log: SweepLog) -> None:
+        """Do nothing, since only the first server knows the objective."""
+
     def _take_report(self, message: Message) -> bool:
         block, number = message.values["block"], message.values["number"]
         if number < self._numbers[block]:
@@ -229,6 +235,11 @@ class LeadingRangeState(KeyRangeState):
         # Per worker, `_n_changes` counts all updates, and `_n_late` those discarded as stale.
         self._n_changes: dict[str, int] = {}
         self._n_late: dict[str, int] = {}
+
+    def log_sweeps(self, log: SweepLog) -> None:
+        if not self._progress.reason:
+            objectives = self._progress.objectives
+            log.update(objectives, passes=len(objectives))
 
     def _parts(self) -> tuple[object, ...]:
         return self, self._progress

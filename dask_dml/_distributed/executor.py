@@ -6,6 +6,7 @@ import math
 import secrets
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
@@ -13,7 +14,8 @@ from typing import Any, TypeVar
 from distributed import Client
 from distributed.comm import get_address_host
 
-from dask_dml._asynchronous.runner import ClusterNetwork
+from dask_dml._asynchronous.runner import ClusterNetwork, NetworkHandle
+from dask_dml._asynchronous.transport.message import Message, decode, encode
 from dask_dml._asynchronous.transport.nats_broker import open_broker
 from dask_dml._compat.distributed import address_of, fetch_removal, get_ip, shorten_batch_interval
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
@@ -157,6 +159,12 @@ class ClusterExecutor(Executor):
             self._opened = opened.pop_all()
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+        return self._evaluate(query, round, poll=lambda: None)
+
+    def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
+        return self._evaluate(query, round=-1, poll=poll)
+
+    def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
         watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
         shards = self._cut_shards(1 if query.is_collective or query.is_bulky else MAX_SHARDS)
@@ -167,7 +175,7 @@ class ClusterExecutor(Executor):
         is_large &= self.parts is None and len(shards) > _FEW_SHARDS
         rpc = self._prepare_rpc(query, shards, query.is_bulky or nbytes > _BULKY_BYTES)
         with self._open_round(query, round, is_large) as round_:
-            round_.run(shards, rpc, is_repeated=kind in self._busy_s)
+            round_.run(shards, rpc, is_repeated=kind in self._busy_s, poll=poll)
             busy_s = self._update_speeds(round_)
             self._busy_s.setdefault(kind, []).append(max(busy_s.values(), default=0.0))
             self._compare_blas(round_.records)
@@ -236,7 +244,7 @@ class ClusterExecutor(Executor):
                 future.release()
 
     @contextmanager
-    def open_network(self, transport: str) -> Iterator[ClusterNetwork]:
+    def open_network(self, transport: str) -> Iterator[NetworkHandle]:
         """Open a network for asynchronous or peer-to-peer training. Each thread is one peer."""
         if not self.monitor.is_watching:
             raise ClusterError(
@@ -246,7 +254,16 @@ class ClusterExecutor(Executor):
         phase, key = self._n_rounds_so_far, secrets.token_bytes(32)
         scheduler = get_address_host(address_of(self.client))
         with open_broker(get_ip(scheduler)) if transport == "mq" else nullcontext("") as url:
-            yield ClusterNetwork(self.run_id, phase, transport, url, key)
+            network = ClusterNetwork(self.run_id, phase, transport, url, key)
+            yield NetworkHandle(network, partial(self._ask_rendezvous, phase))
+
+    def _ask_rendezvous(self, phase: int, message: Message, timeout_s: float) -> Message | None:
+        request = encode(message)
+        try:
+            reply = self.monitor.ask("dml_directory", timeout_s, phase=phase, message=request)
+        except (OSError, RuntimeError, CancelledError):
+            return None  # If the scheduler is gone, the round raises a better error.
+        return decode(reply)
 
     def publish(self, event: FaultEvent) -> None:
         self.monitor.publish(event)

@@ -128,8 +128,9 @@ class ClusterRound(Generic[A]):
         shards: Sequence[Shard],
         rpc: Callable[[], RPCResult] | None = None,
         is_repeated: bool = False,
+        poll: Callable[[], None] = lambda: None,
     ) -> None:
-        """Evaluate every block once.
+        """Evaluate every block once, and call ``poll`` regularly while waiting for tasks.
 
         If ``rpc`` is given, it is called first. It asks the workers to evaluate their shards by
         remote procedure call, which is faster than Dask tasks. Any shards that return no result
@@ -162,6 +163,7 @@ class ClusterRound(Generic[A]):
             self._request = executor.tasks.submit(keep_value, self._request, key=key, worker=worker)
         self._execute(attempts)
         while not self._recovery.is_complete:
+            poll()
             require_connection(executor.client)
             self._check_workers()
             unavailable = executor.monitor.unavailable | executor.workers.paused

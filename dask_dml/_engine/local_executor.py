@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -41,6 +41,7 @@ R = TypeVar("R")
 
 _WORKER = "local"
 _SHARDS_PER_THREAD = 4
+_POLL_S = 0.05
 
 
 class LocalExecutor(Executor):
@@ -77,6 +78,26 @@ class LocalExecutor(Executor):
         self._steps: list[Step] = []
 
     def ask(self, query: Query[A], round: int = -1) -> RoundResult[A]:
+        return self._evaluate(query, self._map)
+
+    def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
+        def map_and_poll(evaluate: Callable[[int], R], shards: range) -> list[R]:
+            futures = [self._pool.submit(copy_context().run, evaluate, shard) for shard in shards]
+            running = set(futures)
+            while running:
+                poll()
+                done, running = wait(running, _POLL_S, FIRST_EXCEPTION)
+                for future in done:
+                    future.result()  # Raise at once, as other shards may be waiting for this one.
+            return [future.result() for future in futures]
+
+        return self._evaluate(query, map_and_poll)
+
+    def _evaluate(
+        self,
+        query: Query[A],
+        map_shards: Callable[[Callable[[int], ShardResult[A]], range], Iterable[ShardResult[A]]],
+    ) -> RoundResult[A]:
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
@@ -93,7 +114,7 @@ class LocalExecutor(Executor):
 
         total: TreeSum[A] = TreeSum(self._n_blocks)
         busy_s = 0.0
-        for result in self._map(evaluate, range(n_shards)):
+        for result in map_shards(evaluate, range(n_shards)):
             total.update(result.nodes)
             busy_s += result.busy_s
         whole, times_s = query.finish(total.value), {_WORKER: busy_s / self._n_threads}

@@ -334,6 +334,13 @@ class Executor:
         """
         return self.inner.ask(query, round)
 
+    def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
+        """Evaluate a long query like `ask`, and call ``poll`` in this thread while waiting.
+
+        An exception in ``poll`` or in a shard ends the wait, but not the shards that are running.
+        """
+        return self.inner.follow(query, poll)
+
     def derive(self, step: Step) -> None:
         """Run a step on every block and cache its result with the block."""
         self.inner.derive(step)
@@ -348,7 +355,7 @@ class Executor:
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
         """Open the network that workers use for asynchronous training; see `_asynchronous.runner`.
 
-        The context manager yields None for a local fit, which needs no network.
+        The context manager yields a `NetworkHandle`, or None for a local fit.
         """
         return self.inner.open_network(transport)
 

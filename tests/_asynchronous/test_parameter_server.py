@@ -18,6 +18,9 @@ class Silent:
     def is_ready(self, member):
         return self.result is not None
 
+    def log_sweeps(self, log):
+        pass
+
     def save(self):
         return Message("state")
 

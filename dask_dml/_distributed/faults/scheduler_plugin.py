@@ -234,8 +234,9 @@ class FaultMonitor(SchedulerPlugin):
             return None
         rendezvous = self._runs[run].rendezvous_by_phase.setdefault(phase, Rendezvous())
         request = decode(message)
-        if "steps" in request.values:
-            self._scheduler.log_event(STEPS_TOPIC, {"run": run, **request.values})
+        if request.kind == "heartbeat":
+            progress = {name: request.values[name] for name in ("worker", "steps")}
+            self._scheduler.log_event(STEPS_TOPIC, {"run": run, **progress})
         return encode(rendezvous.handle(request))
 
     def _get_run(self, run: str) -> _Run:

@@ -30,6 +30,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Responder
 from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
+from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import TARGET
 from dask_dml._engine.query import Block
@@ -81,6 +82,8 @@ class AsynchronousFit:
     staleness: int | None = None
     # To reproduce an earlier fit, the order in which its gradients arrived; otherwise None.
     journal: Journal | None = None
+
+    what = "asynchronous gradients of blocks"
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         journal = self.journal
@@ -181,6 +184,10 @@ class AsynchronousState(ServerState):
     def _version(self) -> int:
         """Version number of the current point, which is the number of gradients applied so far."""
         return len(self._journal)
+
+    def log_sweeps(self, log: SweepLog) -> None:
+        if self.result is None:
+            log.update(self._objectives, passes=self._version / len(self._numbers))
 
     def _parts(self) -> tuple[object, ...]:
         return self, self._model

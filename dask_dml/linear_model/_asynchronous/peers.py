@@ -14,7 +14,6 @@ See Nedić, Olshevsky & Shi 2017 (gradient tracking); Lian et al. 2017 (D-PSGD).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,6 +23,7 @@ from typing import Any, cast
 import numpy as np
 import scipy.linalg
 
+from dask_dml._asynchronous.fit import fit_asynchronously
 from dask_dml._asynchronous.membership import (
     EpochEndedError,
     Exchange,
@@ -33,10 +33,9 @@ from dask_dml._asynchronous.membership import (
     Registration,
     Responder,
     Trainer,
-    TrainingResult,
 )
+from dask_dml._asynchronous.progress import SweepLog
 from dask_dml._asynchronous.rounds import Rounds
-from dask_dml._asynchronous.runner import train_peers
 from dask_dml._asynchronous.topology import (
     TrainingPlan,
     arrange_groups,
@@ -49,7 +48,6 @@ from dask_dml._asynchronous.topology import (
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.loop import (
     Callback,
     FitEnded,
@@ -138,15 +136,10 @@ def minimise_asynchronously(
         start = run_synchronously(before, start).state.point
     trainer = _make_trainer(plan, problem, start, executor, rounds, journal)
     if trainer is not None:
-        result = train_peers(executor, trainer, plan.transport)
-        trained = result.total.result
+        result = fit_asynchronously(trainer, executor, plan.transport, rounds)
         if plan.journal is not None and journal is None:
-            write_journal(plan.journal, row_chunks, trained.arrays["journal"])
-        what = "asynchronous gradients of blocks"
-        if not plan.has_server:
-            what = f"gradients of peers, rule={plan.rule!r}"
-        rounds.add_sweeps(what, result, _list_overshoot_events(run, result))
-        start = trained.arrays["point"]
+            write_journal(plan.journal, row_chunks, result.journal)
+        start = result.point
     if plan.rule == "tracking":
         outcome = run_synchronously(after, start)
     else:
@@ -202,20 +195,6 @@ def _make_trainer(
     )
 
 
-def _list_overshoot_events(run: RunSpec, result: RoundResult[TrainingResult]) -> list[FaultEvent]:
-    """Return a fault event if the steps overshot during training."""
-    trained = result.total.result
-    n_back, n_sweeps = trained.values["n_back"], len(trained.arrays["objectives"])
-    if not n_back:
-        return []
-    evidence = f"the objective rose in {n_back} of {n_sweeps} sweeps over the data"
-    action = "returned to the previous point and reduced the step size"
-    # Each overshoot wastes two sweeps over the data: the one that failed, and one to re-evaluate
-    # the previous point.
-    cost_s = min(2.0 * n_back / n_sweeps, 1.0) * result.seconds
-    return [FaultEvent(time.time(), TOO_FAR, "", evidence, action, cost_s, run=run.run_id)]
-
-
 @dataclass(frozen=True, eq=False)
 class PeerFit:
     """The configuration of a peer-to-peer fit, which every worker receives; see `Trainer`."""
@@ -233,6 +212,10 @@ class PeerFit:
     # Addresses of the workers in each group. A group works synchronously, and its leader acts as
     # one peer. None makes each worker its own group; "hosts" makes one group per host.
     groups: str | Sequence[Sequence[str]] | None = None
+
+    @property
+    def what(self) -> str:
+        return f"gradients of peers, rule={self.rule!r}"
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         exchange = Exchange(registration, self.point)
@@ -261,7 +244,9 @@ class PeerFit:
         rank = next(rank for rank, group in enumerate(groups) if own in group)
         leader = groups[rank][0]
         if leader == own:
-            result = yield from Leader(self, exchange, groups, rank).train()
+            is_oldest = own.number == min(group[0].number for group in groups)
+            log = registration.sweep_log if is_oldest else SweepLog()
+            result = yield from Leader(self, exchange, groups, rank, log).train()
             yield from registration.finish(result)
             return
         for number in count():
@@ -294,8 +279,14 @@ class Leader:
     """
 
     def __init__(
-        self, fit: PeerFit, exchange: Exchange, groups: Sequence[Sequence[Peer]], rank: int
+        self,
+        fit: PeerFit,
+        exchange: Exchange,
+        groups: Sequence[Sequence[Peer]],
+        rank: int,
+        log: SweepLog,
     ) -> None:
+        self._log = log
         self._fit = fit
         self._exchange = exchange
         self._own, *self._followers = groups[rank]
@@ -421,6 +412,7 @@ class Leader:
         The loss is multiplied by the number of groups. Averaging the results of all groups
         therefore gives the values for the full data.
         """
+        self._log.update(self._exchange.objectives, passes=len(self._exchange.objectives))
         number = self._n_evaluations
         self._n_evaluations += 1
         self._exchange.publish("point", number, point)

@@ -13,8 +13,7 @@ from unittest import mock
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import Trainer, TrainingResult
-from dask_dml._asynchronous.runner import TrainingQuery
+from dask_dml._asynchronous.runner import PeerResult, TrainingQuery
 from dask_dml._data.block_source import Source
 from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.local_executor import LocalExecutor
@@ -74,9 +73,7 @@ class SimulatedExecutor(LocalExecutor):
         self._n_rounds = 0
 
     def ask(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
-        """Ask blocks, and take virtual time for a round in step or for a training."""
-        if isinstance(query, TrainingQuery):
-            return self._train(query.trainer)
+        """Ask blocks, and take virtual time for a round in step."""
         if not isinstance(query, Request | PerBlockQuery):
             return super().ask(query, round)
         request = query if isinstance(query, Request) else query.request
@@ -112,12 +109,14 @@ class SimulatedExecutor(LocalExecutor):
             total = replace(result.total, blocks=(*sums,), workers=(*workers,))
         return RoundResult(total, seconds, busy_s, 1, faults, passes=request.share)
 
-    def _train(self, trainer: Trainer) -> RoundResult[TrainingResult]:
+    def follow(self, query: TrainingQuery, poll: Callable[[], None]) -> RoundResult[PeerResult]:
         """Train with one part for each worker, on the virtual clock."""
         machines = self._machines
         blocks = dict(enumerate(self._open(range(self._n_blocks))))
         assigned = list(self._assigned.values())
-        run = SimulatedTraining(trainer, blocks, assigned, machines.block_s, seed=machines.seed)
-        result, seconds = TrainingResult(run.play(math.inf)), run.network.clock.now_s
+        run = SimulatedTraining(
+            query.trainer, blocks, assigned, machines.block_s, seed=machines.seed
+        )
+        result, seconds = PeerResult(run.play(math.inf)), run.network.clock.now_s
         machines.now_s += seconds
         return RoundResult(result, seconds, dict.fromkeys(self._assigned, seconds), 1)

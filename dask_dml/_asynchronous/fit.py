@@ -1,0 +1,187 @@
+"""The driver's side of an asynchronous fit: it starts the peers, follows them, and stops them."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._asynchronous.membership import Trainer
+from dask_dml._asynchronous.progress import Sweep, TrainingStatus
+from dask_dml._asynchronous.rounds import Rounds
+from dask_dml._asynchronous.runner import LocalNetwork, NetworkHandle, TrainingQuery
+from dask_dml._asynchronous.transport.message import Message
+from dask_dml._engine.fault_events import TOO_FAR, TOO_LATE, FaultEvent
+from dask_dml._engine.query import Executor, RoundResult, Stopwatch
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DaskDMLError
+
+# Timeout of the driver's requests to the rendezvous. The next poll makes up for a lost reply.
+_REQUEST_S = 2.0
+# If callbacks are slower than sweeps, the executor gets a turn this often to recover from faults.
+_CALLBACKS_S = 1.0
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class TrainingResult:
+    """The outcome of an asynchronous fit. Its fields are those of a `Trainer`'s last message."""
+
+    point: Array  # the final parameters
+    objectives: Array  # the objective after each sweep over the data
+    passes: float
+
+    # These fields belong to the Newton-type methods of linear models.
+    n_back: int = 0  # number of steps that were too large and had to be rolled back
+    n_rounds: int = 0  # exchanges between peers since the membership last changed
+    journal: NDArray[np.uint32] = field(default_factory=lambda: np.empty((0, 2), np.uint32))
+
+    # These fields belong to SGD.
+    reason: str = ""
+    clock: float = 0.0
+    n_changes: Mapping[str, int] = field(default_factory=dict)  # updates from each worker
+    n_late: Mapping[str, int] = field(default_factory=dict)  # those discarded as stale
+
+
+def fit_asynchronously(
+    trainer: Trainer, executor: Executor, transport: str, rounds: Rounds
+) -> TrainingResult:
+    """Train with one peer per shard, and report each sweep over the data as a round.
+
+    The callbacks run in this thread, and the peers do not wait for them. An exception in a callback
+    stops the peers, and is raised unchanged.
+    """
+    with executor.open_network(transport) as opened:
+        handle = opened or LocalNetwork().open()
+        reporter = _SweepReporter(handle, rounds, trainer.what)
+        try:
+            reporter.fetch()  # The first request starts the clock of the rendezvous.
+            whole = executor.follow(TrainingQuery(trainer, handle.network), reporter.poll)
+            reporter.fetch()
+        except _CallbackError as wrapper:
+            raise wrapper.error from wrapper.error.__cause__
+        finally:
+            # Neither Dask nor a thread pool can cancel a running task, so the peers must be told.
+            handle.ask_rendezvous(Message("stop"), _REQUEST_S)
+    message = whole.total.message
+    result = TrainingResult(**{**message.values, **message.arrays})
+    faults = _list_step_faults(result, whole.seconds, rounds.run.run_id)
+    reporter.finish(result, replace(whole, faults=(*whole.faults, *faults)))
+    return result
+
+
+class _CallbackError(DaskDMLError):
+    """Carries a callback's exception through the executor, which would blame it on a block."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(repr(error))
+        self.error = error
+
+
+class _SweepReporter:
+    """Fetches sweeps from the rendezvous, and passes them with their costs to the callbacks.
+
+    The wall time of a sweep is measured. The work of the peers is not aligned with sweeps, so
+    compute times and traffic are interpolated from their running totals.
+    """
+
+    def __init__(self, handle: NetworkHandle, rounds: Rounds, what: str) -> None:
+        self._handle = handle
+        self._rounds = rounds
+        self._what = what
+        self._pending: deque[Sweep] = deque()
+        self._busy_fractions: dict[str, float] = {}
+        self._bytes_per_s = 0.0
+        # These are the totals of the sweeps that have been reported.
+        self._n_sweeps = 0
+        self._elapsed_s = 0.0
+        self._passes = 0.0
+        self._nbytes = 0
+        self._busy_s: defaultdict[str, float] = defaultdict(float)
+
+    def fetch(self) -> None:
+        """Ask the rendezvous for new sweeps."""
+        request = Message("status", {"first_sweep": self._n_sweeps + len(self._pending)})
+        reply = self._handle.ask_rendezvous(request, _REQUEST_S)
+        if reply is None:
+            return
+        status = TrainingStatus(**reply.values)
+        self._pending.extend(map(Sweep._make, status.sweeps))
+        self._busy_fractions = status.busy_fractions
+        self._bytes_per_s = status.bytes_per_s
+
+    def poll(self) -> None:
+        """Report the sweeps that have ended since the last call."""
+        self.fetch()
+        if not self._busy_fractions:  # All workers are gone, and a round needs at least one.
+            return
+        watch = Stopwatch()
+        while self._pending and watch.seconds < _CALLBACKS_S:
+            sweep = self._pending.popleft()
+            try:
+                self._rounds.add_sweep(self._what, sweep, self._take_cost(sweep))
+            except Exception as error:  # noqa: BLE001 - `fit_asynchronously` raises it
+                raise _CallbackError(error) from None
+
+    def finish(self, result: TrainingResult, whole: RoundResult[object]) -> None:
+        """Report the remaining sweeps. The last one carries the fault events of the training."""
+        total_s = max(whole.seconds, 1e-9)
+        self._busy_fractions = {worker: each / total_s for worker, each in whole.busy_s.items()}
+        self._bytes_per_s = whole.nbytes / total_s
+        n_sweeps = len(result.objectives)
+        # A fit that fell back to an earlier state may end on a sweep that was already reported.
+        first = min(self._n_sweeps, n_sweeps - 1) if whole.faults else self._n_sweeps
+        for number in range(first, n_sweeps):
+            n_left = n_sweeps - number
+            if self._pending and n_left > 1:
+                sweep = self._pending.popleft()
+            else:
+                sweep = Sweep(
+                    number=number,
+                    objective=float(result.objectives[number]),
+                    passes=self._passes + (result.passes - self._passes) / n_left,
+                    ended_s=self._elapsed_s + (total_s - self._elapsed_s) / n_left,
+                )
+            faults = whole.faults if n_left == 1 else ()
+            cost = replace(self._take_cost(sweep), faults=faults, placement=whole.placement)
+            self._rounds.add_sweep(self._what, sweep, cost)
+
+    def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
+        """Return what was spent since the previous sweep, and add it to the totals."""
+        seconds = max(sweep.ended_s - self._elapsed_s, 0.0)
+        passes = max(sweep.passes - self._passes, 0.0)
+        nbytes = max(round(self._bytes_per_s * sweep.ended_s) - self._nbytes, 0)
+        busy_s = {}
+        for worker, fraction in self._busy_fractions.items():
+            unreported_s = fraction * sweep.ended_s - self._busy_s[worker]
+            busy_s[worker] = min(max(unreported_s, 0.0), seconds)
+            self._busy_s[worker] += busy_s[worker]
+        self._n_sweeps += 1
+        self._elapsed_s += seconds
+        self._passes += passes
+        self._nbytes += nbytes
+        return RoundResult(None, seconds, busy_s, nbytes, passes=passes)
+
+
+def _list_step_faults(result: TrainingResult, total_s: float, run_id: str) -> list[FaultEvent]:
+    """Return fault events for steps that overshot, and for updates that were too stale."""
+    events = []
+    if result.n_back:
+        n_sweeps = len(result.objectives)
+        evidence = f"the objective rose in {result.n_back} of {n_sweeps} sweeps over the data"
+        action = "returned to the previous point and reduced the step size"
+        # Each overshoot wastes two sweeps over the data: the one that failed, and one to
+        # re-evaluate the previous point.
+        cost_s = min(2.0 * result.n_back / n_sweeps, 1.0) * total_s
+        events.append(FaultEvent(time.time(), TOO_FAR, "", evidence, action, cost_s, run=run_id))
+    for worker, n_late in result.n_late.items():
+        n_changes = result.n_changes[worker]
+        evidence = f"{n_late} of its {n_changes} updates were too stale to be applied"
+        cost_s = total_s * n_late / n_changes
+        events.append(
+            FaultEvent(time.time(), TOO_LATE, worker, evidence, "discarded", cost_s, run=run_id)
+        )
+    return events

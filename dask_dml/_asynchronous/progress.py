@@ -1,0 +1,112 @@
+"""Carries the progress of an asynchronous fit from its peers to its driver.
+
+Such a fit has no rounds, so its progress is counted in *sweeps* over the data. One peer notes them
+in its `SweepLog`. All peers regularly send a `Heartbeat` to the `ProgressBoard`, which is a part of
+the rendezvous, and the driver polls the board for a `TrainingStatus`.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from dask_dml._utils.typing import Array
+
+# Heartbeats become rarer on a large cluster, so that the scheduler gets about 100 per second.
+_MIN_HEARTBEAT_S = 0.1
+_MAX_HEARTBEAT_S = 2.0
+_HEARTBEAT_PER_PEER_S = 0.01
+
+
+class Sweep(NamedTuple):
+    """A completed sweep over the data. In a message it becomes a plain tuple."""
+
+    number: int  # zero-based
+    objective: float
+    passes: float  # passes over the full data since training began
+    ended_s: float  # by the peer's clock at first; the board converts it to the time of training
+
+
+class SweepLog:
+    """The sweeps that this peer has seen end, and that the driver should hear of."""
+
+    def __init__(self) -> None:
+        self.sweeps: list[Sweep] = []
+
+    def update(self, objectives: Sequence[float] | Array, passes: float) -> None:
+        """Note the new entries in the objectives of all sweeps so far.
+
+        Call this only if training continues. The last sweep reaches the driver with the result.
+        """
+        for number in range(len(self.sweeps), len(objectives)):
+            passes_then = passes * (number + 1) / len(objectives)
+            sweep = Sweep(number, float(objectives[number]), passes_then, time.perf_counter())
+            self.sweeps.append(sweep)
+
+
+class Heartbeat(NamedTuple):
+    """What a peer has done since it started."""
+
+    address: str
+    worker: str
+    sent_s: float  # by the peer's clock
+    steps: float  # evaluations per block
+    busy_s: float
+    nbytes: int
+    sweeps: Sequence[Sweep]  # only those that the board has not acknowledged
+
+
+class TrainingStatus(NamedTuple):
+    """What the driver learns about a running fit. Rates are means since training began."""
+
+    sweeps: Sequence[Sweep]  # only those that the driver does not have yet
+    busy_fractions: dict[str, float]  # for each worker, the fraction of the time spent computing
+    bytes_per_s: float
+
+
+class ProgressBoard:
+    """Collects the heartbeats of a fit's peers. Training begins when the board is created."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._started_s = now()
+        self._sweeps: list[Sweep] = []
+        self._latest: dict[str, Heartbeat] = {}
+        # For each peer, what to add to its clock to get the time since training began.
+        self._offsets_s: dict[str, float] = {}
+
+    @property
+    def heartbeat_s(self) -> float:
+        """The interval at which peers should send heartbeats."""
+        interval_s = _HEARTBEAT_PER_PEER_S * len(self._latest)
+        return min(max(interval_s, _MIN_HEARTBEAT_S), _MAX_HEARTBEAT_S)
+
+    def record(self, heartbeat: Heartbeat) -> None:
+        """Store a heartbeat. A sweep that is sent again or repeated after a fault counts once."""
+        elapsed_s = self._now() - self._started_s
+        offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
+        self._latest[heartbeat.address] = heartbeat
+        for sweep in map(Sweep._make, heartbeat.sweeps):
+            if sweep.number == len(self._sweeps):
+                self._sweeps.append(sweep._replace(ended_s=sweep.ended_s + offset_s))
+
+    def remove_worker(self, worker: str) -> None:
+        """Forget the peers that ran on a worker that has left."""
+        self._latest = {at: each for at, each in self._latest.items() if each.worker != worker}
+
+    def get_status(self, first_sweep: int) -> TrainingStatus:
+        """Return the status of the fit, with the sweeps from number ``first_sweep`` onwards."""
+        fractions = defaultdict(list)
+        bytes_per_s = 0.0
+        for address, heartbeat in self._latest.items():
+            elapsed_s = max(heartbeat.sent_s + self._offsets_s[address], 1e-9)
+            fractions[heartbeat.worker].append(heartbeat.busy_s / elapsed_s)
+            bytes_per_s += heartbeat.nbytes / elapsed_s
+        return TrainingStatus(
+            sweeps=self._sweeps[first_sweep:],
+            busy_fractions={worker: statistics.fmean(own) for worker, own in fractions.items()},
+            bytes_per_s=bytes_per_s,
+        )

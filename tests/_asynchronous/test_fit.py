@@ -1,0 +1,69 @@
+"""Callbacks follow an asynchronous fit while it runs, and can stop it."""
+
+from __future__ import annotations
+
+import threading
+
+import dask.array as da
+import numpy as np
+import pytest
+from support.asynchronous import PLANS, make_endless_minimizer, make_endless_sgd, stop_in_round_2
+from support.clusters import DEADLINE_S, wait_until
+
+import dask_dml as dml
+from dask_dml._asynchronous.membership import Registration
+from dask_dml.callbacks import RoundEnded
+from dask_dml.linear_model import LogisticRegression, SGDRegressor
+
+RNG = np.random.default_rng(0)
+ROWS = RNG.normal(size=(400, 3))
+X = da.from_array(ROWS, chunks=(100, -1))
+Y = da.from_array(1.0 * (ROWS[:, 0] + RNG.logistic(size=400) > 0.0), chunks=100)
+
+
+@pytest.fixture(params=PLANS)
+def runtime(request, monkeypatch):
+    """A local runtime with two peers, none of whose threads may outlive the test."""
+    monkeypatch.setattr("dask_dml._engine.local_executor.n_cores", lambda: 2)
+
+    def list_threads():
+        return {thread for thread in threading.enumerate() if thread.name.startswith("dml-")}
+
+    before = list_threads()
+    yield dml.Runtime(client="local", **PLANS[request.param])
+    wait_until(lambda: list_threads() <= before, "the threads of the fit have ended")
+
+
+@pytest.mark.parametrize("make", [make_endless_sgd, make_endless_minimizer])
+def test_a_callback_ends_an_endless_fit(runtime, make):
+    threads = set()
+    callbacks = [lambda _: threads.add(threading.current_thread()), stop_in_round_2]
+    with pytest.raises(InterruptedError, match="enough"):
+        make(3, runtime=runtime, callbacks=callbacks).fit(X, Y)
+    assert threads == {threading.current_thread()}
+
+
+def test_a_linear_model_reports_sweeps_before_its_peers_finish(runtime, monkeypatch):
+    has_reported = threading.Event()
+    finish = Registration.finish
+
+    def finish_after_report(registration, result):
+        assert has_reported.wait(DEADLINE_S)
+        return finish(registration, result)
+
+    def note(event):
+        if isinstance(event, RoundEnded) and "gradients of" in event.what:
+            has_reported.set()
+
+    monkeypatch.setattr(Registration, "finish", finish_after_report)
+    model = LogisticRegression(runtime=runtime, callbacks=[note]).fit(X, Y)
+    assert model.history_["round"].tolist() == list(range(len(model.history_)))
+
+
+def test_every_epoch_has_one_row_with_its_own_time(runtime):
+    history = SGDRegressor(max_iter=20, tol=None, runtime=runtime).fit(X, Y).history_
+    assert history["n_iter"].tolist() == list(range(1, 21))
+    assert history["passes"].tolist() == list(range(2, 22))
+    assert history["seconds"].round(9).nunique() > 10
+    assert (history["busy_s"] <= history["seconds"]).all()
+    assert not history["bytes"].any()
