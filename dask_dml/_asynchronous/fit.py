@@ -15,6 +15,7 @@ from dask_dml._asynchronous.progress import Sweep, TrainingStatus
 from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.runner import LocalNetwork, NetworkHandle, TrainingQuery
 from dask_dml._asynchronous.transport.message import Message
+from dask_dml._asynchronous.watchdog import Watchdog
 from dask_dml._engine.fault_events import TOO_FAR, TOO_LATE, FaultEvent
 from dask_dml._engine.query import Executor, RoundResult, Stopwatch
 from dask_dml._utils.typing import Array
@@ -92,6 +93,7 @@ class _SweepReporter:
         self._handle = handle
         self._rounds = rounds
         self._what = what
+        self._watchdog = Watchdog(rounds.run.run_id, rounds.run.n_blocks, handle.wait_for_workers_s)
         self._pending: deque[Sweep] = deque()
         self._busy_fractions: dict[str, float] = {}
         self._bytes_per_s = 0.0
@@ -102,20 +104,21 @@ class _SweepReporter:
         self._nbytes = 0
         self._busy_s: defaultdict[str, float] = defaultdict(float)
 
-    def fetch(self) -> None:
-        """Ask the rendezvous for new sweeps."""
+    def fetch(self) -> TrainingStatus | None:
+        """Queue the new sweeps. Return the status, or None if the rendezvous does not reply."""
         request = Message("status", {"first_sweep": self._n_sweeps + len(self._pending)})
         reply = self._handle.ask_rendezvous(request, _REQUEST_S)
         if reply is None:
-            return
+            return None
         status = TrainingStatus(**reply.values)
         self._pending.extend(map(Sweep._make, status.sweeps))
         self._busy_fractions = status.busy_fractions
         self._bytes_per_s = status.bytes_per_s
+        return status
 
     def poll(self) -> None:
         """Report the sweeps that have ended since the last call."""
-        self.fetch()
+        self._watchdog.check(self.fetch(), time.monotonic())
         if not self._busy_fractions:  # All workers are gone, and a round needs at least one.
             return
         watch = Stopwatch()

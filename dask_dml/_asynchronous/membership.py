@@ -160,7 +160,8 @@ class Rendezvous:
     def handle(self, message: Message) -> Message:
         """Handle a message from a peer or from the driver, and return the reply."""
         if message.kind == "status":
-            status = self._board.get_status(message.values["first_sweep"])
+            n_blocks = sum(len(peer.blocks) for peer in self._peers.values())
+            status = self._board.get_status(message.values["first_sweep"], n_blocks)
             return Message("status", status._asdict())
         if message.kind == "stop":
             self._is_stopped = True

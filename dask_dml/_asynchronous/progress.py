@@ -54,6 +54,7 @@ class Heartbeat(NamedTuple):
     worker: str
     sent_s: float  # by the peer's clock
     steps: float  # evaluations per block
+    is_computing: bool  # whether it is evaluating a block now
     busy_s: float
     nbytes: int
     sweeps: Sequence[Sweep]  # only those that the board has not acknowledged
@@ -65,6 +66,9 @@ class TrainingStatus(NamedTuple):
     sweeps: Sequence[Sweep]  # only those that the driver does not have yet
     busy_fractions: dict[str, float]  # for each worker, the fraction of the time spent computing
     bytes_per_s: float
+    n_blocks: int  # blocks whose peer has joined
+    steps: float  # the sum of `Heartbeat.steps` over the peers
+    is_computing: bool  # whether any peer is evaluating a block
 
 
 class ProgressBoard:
@@ -97,7 +101,7 @@ class ProgressBoard:
         """Forget the peers that ran on a worker that has left."""
         self._latest = {at: each for at, each in self._latest.items() if each.worker != worker}
 
-    def get_status(self, first_sweep: int) -> TrainingStatus:
+    def get_status(self, first_sweep: int, n_blocks: int) -> TrainingStatus:
         """Return the status of the fit, with the sweeps from number ``first_sweep`` onwards."""
         fractions = defaultdict(list)
         bytes_per_s = 0.0
@@ -109,4 +113,7 @@ class ProgressBoard:
             sweeps=self._sweeps[first_sweep:],
             busy_fractions={worker: statistics.fmean(own) for worker, own in fractions.items()},
             bytes_per_s=bytes_per_s,
+            n_blocks=n_blocks,
+            steps=sum(each.steps for each in self._latest.values()),
+            is_computing=any(each.is_computing for each in self._latest.values()),
         )

@@ -9,6 +9,7 @@ learns from the replies whether the fit was stopped.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +19,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
-from distributed import Worker, get_worker, secede
+from distributed import Status, Worker, get_worker, secede
 from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.membership import (
@@ -41,9 +42,14 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
 from dask_dml.errors import StaleRunError, TransportError
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 _HEARTBEAT_TIMEOUT_S = 2.0
+# A peer gives up after this many unanswered heartbeats in a row, which take five minutes. Counting
+# them instead of seconds spares a process that was merely suspended.
+_MAX_MISSED_HEARTBEATS = 150
 
 # A function that sends a message to `Rendezvous`, the registry of peers. It returns the reply, or
 # None on timeout.
@@ -73,14 +79,14 @@ class ClusterNetwork:
         return endpoint, partial(self._ask_rendezvous, worker)
 
     def _ask_rendezvous(self, worker: Worker, message: Message, timeout_s: float) -> Message | None:
-        if is_loop_closed(worker):
+        if worker.status == Status.closed or is_loop_closed(worker):
             return Message("unknown")
         request = call_scheduler(
             worker, "dml_directory", run=self.run, phase=self.phase, message=encode(message)
         )
         future = in_loop(worker, asyncio.wait_for(request, timeout_s))
         try:
-            reply = future.result()
+            reply = future.result(timeout_s)  # The event loop itself may be blocked or stopped.
         except (OSError, RuntimeError, CancelledError):  # a timeout, or the worker is closing
             return None
         return Message("unknown") if reply is None else decode(reply)
@@ -133,6 +139,7 @@ class NetworkHandle:
 
     network: Network
     ask_rendezvous: AskRendezvous
+    wait_for_workers_s: float = 0.0  # see `FaultPolicy`
 
 
 class PeerRunner:
@@ -146,9 +153,11 @@ class PeerRunner:
         self._worker = worker
         self._turn = threading.Condition(threading.Lock())
         self._request_handler: Responder | None = None
-        self._transport, self._ask_rendezvous = network.connect(self.handle_message)
+        self._transport, self._send_to_rendezvous = network.connect(self.handle_message)
         self._registration = Registration(worker, self._transport.address, tuple(blocks))
         self._has_ended = threading.Event()
+        self._error: Exception | None = None  # what another thread wants the training loop to raise
+        self._is_computing = False
         self._n_sweeps_sent = 0
         self._n_steps = 0
         self.busy_s = 0.0
@@ -167,17 +176,43 @@ class PeerRunner:
             self._has_ended.set()
             self._transport.close()
 
+    def _abort(self, error: Exception) -> None:
+        """Make the training loop raise an error at its next step."""
+        self._error = self._error or error
+        self._has_ended.set()
+
+    def _ask_rendezvous(self, message: Message, timeout_s: float) -> Message | None:
+        """Send a request. One that fails uses up its timeout, so that retries do not spin."""
+        watch = Stopwatch()
+        reply = self._send_to_rendezvous(message, timeout_s)
+        if reply is None:
+            self._has_ended.wait(timeout_s - watch.seconds)
+        return reply
+
     def _keep_in_touch(self) -> None:
-        """Send heartbeats until this peer ends, and end it if the fit was stopped."""
-        pause_s = 0.0
-        while not self._has_ended.wait(pause_s):
+        """Send heartbeats, and end this peer if the fit was stopped or the scheduler is lost."""
+        n_missed = 0
+        while not self._has_ended.is_set():
             reply = self._send_heartbeat()
             if reply is None:
-                pause_s = _HEARTBEAT_TIMEOUT_S
+                n_missed += 1
+                self._check_scheduler(n_missed)
             elif reply.kind == "unknown":
                 self._has_ended.set()
             else:
-                pause_s = reply.values["heartbeat_s"]
+                n_missed = 0
+                self._has_ended.wait(reply.values["heartbeat_s"])
+
+    def _check_scheduler(self, n_missed: int) -> None:
+        if n_missed == 1:
+            logger.info("the peer on %s is waiting for a reply from the scheduler", self._worker)
+        if n_missed >= _MAX_MISSED_HEARTBEATS:
+            error = TransportError(
+                f"the worker {self._worker} has had no reply from the scheduler for "
+                f"{n_missed * _HEARTBEAT_TIMEOUT_S:g} s: check the scheduler's load and the "
+                "network between the two, and fit again"
+            )
+            self._abort(error)
 
     def _send_heartbeat(self) -> Message | None:
         first = self._n_sweeps_sent
@@ -186,6 +221,7 @@ class PeerRunner:
             worker=self._worker,
             sent_s=time.perf_counter(),
             steps=self._n_steps / len(self._blocks),
+            is_computing=self._is_computing,
             busy_s=self.busy_s,
             nbytes=self.nbytes,
             sweeps=self._registration.sweep_log.sweeps[first:],
@@ -207,12 +243,13 @@ class PeerRunner:
     def _run_secondary(self, program: Program[Any]) -> Any:
         """Run a request handler or background generator, and return its result.
 
-        If the fit has ended or failed, this returns a "moved" message instead of raising an error,
-        because the peer's training loop will notice the end by itself.
+        After an error, this returns a "moved" message, and the training loop raises the error.
+        Otherwise the sender would repeat its request for ever.
         """
         try:
             return self._run(program)
-        except (StaleRunError, TransportError):
+        except Exception as error:  # noqa: BLE001 - the training loop raises it
+            self._abort(error)
             return Message("moved")
 
     def _run(self, program: Program[T]) -> T:
@@ -229,7 +266,7 @@ class PeerRunner:
                     self.busy_s += watch.seconds  # includes the parameter server's computation
                     self._turn.notify_all()
                 if self._has_ended.is_set():
-                    raise StaleRunError("the fit that this task belongs to was interrupted")
+                    raise self._error or StaleRunError("the fit of this task was interrupted")
                 if isinstance(step, Until):
                     result = self._turn.wait_for(step.condition, step.timeout_s)
                     continue
@@ -242,7 +279,9 @@ class PeerRunner:
     def _perform(self, step: Call | OnBlock | Start) -> Any:
         if isinstance(step, OnBlock):
             watch = Stopwatch()
+            self._is_computing = True
             result = step.function(self._blocks[step.block])
+            self._is_computing = False
             self.busy_s += watch.seconds
             self._n_steps += 1
             return result

@@ -255,7 +255,8 @@ class ClusterExecutor(Executor):
         scheduler = get_address_host(address_of(self.client))
         with open_broker(get_ip(scheduler)) if transport == "mq" else nullcontext("") as url:
             network = ClusterNetwork(self.run_id, phase, transport, url, key)
-            yield NetworkHandle(network, partial(self._ask_rendezvous, phase))
+            ask_rendezvous = partial(self._ask_rendezvous, phase)
+            yield NetworkHandle(network, ask_rendezvous, self.policy.wait_for_workers_s)
 
     def _ask_rendezvous(self, phase: int, message: Message, timeout_s: float) -> Message | None:
         request = encode(message)

@@ -11,8 +11,11 @@ from support.asynchronous import PLANS, make_endless_minimizer, make_endless_sgd
 from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
-from dask_dml._asynchronous.membership import Registration
+from dask_dml._asynchronous.membership import Registration, Rendezvous
+from dask_dml._asynchronous.parameter_server import ServerHost
+from dask_dml._asynchronous.runner import PeerRunner
 from dask_dml.callbacks import RoundEnded
+from dask_dml.errors import FitError, TransportError
 from dask_dml.linear_model import LogisticRegression, SGDRegressor
 
 RNG = np.random.default_rng(0)
@@ -67,3 +70,38 @@ def test_every_epoch_has_one_row_with_its_own_time(runtime):
     assert history["seconds"].round(9).nunique() > 10
     assert (history["busy_s"] <= history["seconds"]).all()
     assert not history["bytes"].any()
+
+
+def replace_first_peer(monkeypatch, action):
+    train = PeerRunner.train
+    monkeypatch.setattr(
+        PeerRunner, "train", lambda peer, fit: action() if 0 in peer._blocks else train(peer, fit)
+    )
+
+
+def test_an_error_in_one_peer_ends_the_others(runtime, monkeypatch):
+    replace_first_peer(monkeypatch, lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        make_endless_sgd(3, runtime=runtime).fit(X, Y)
+
+
+def test_a_peer_that_never_joins_ends_the_fit(runtime, monkeypatch):
+    replace_first_peer(monkeypatch, lambda: None)
+    monkeypatch.setattr("dask_dml._asynchronous.watchdog._MIN_LIMIT_S", 0.0)
+    with pytest.raises(FitError, match="2 of 4 blocks have not started"):
+        make_endless_sgd(3, runtime=runtime).fit(X, Y)
+
+
+@pytest.mark.parametrize("runtime", ["async"], indirect=True)
+def test_an_error_in_a_request_handler_ends_the_fit(runtime, monkeypatch):
+    monkeypatch.setattr(ServerHost, "_copy", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        make_endless_sgd(3, runtime=runtime).fit(X, Y)
+
+
+@pytest.mark.parametrize("runtime", ["async"], indirect=True)
+def test_peers_give_up_a_rendezvous_that_never_replies(runtime, monkeypatch):
+    monkeypatch.setattr(Rendezvous, "handle", lambda *_: None)
+    monkeypatch.setattr("dask_dml._asynchronous.runner._HEARTBEAT_TIMEOUT_S", 0.0)
+    with pytest.raises(TransportError, match=r"no reply from the scheduler.*check"):
+        make_endless_sgd(3, runtime=runtime).fit(X, Y)

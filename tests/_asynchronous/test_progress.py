@@ -11,6 +11,7 @@ def make_heartbeat(worker, sent_s, ends_s):
         worker=worker,
         sent_s=sent_s,
         steps=1.0,
+        is_computing=False,
         busy_s=2.0,
         nbytes=80,
         sweeps=[Sweep(number, 0.5, number + 1.0, end_s) for number, end_s in enumerate(ends_s)],
@@ -22,7 +23,7 @@ def test_sweeps_count_once_and_keep_their_times_when_another_peer_takes_over():
     board.record(make_heartbeat("first", sent_s=1_004.0, ends_s=[1_001.0, 1_003.0]))
     board.remove_worker("first")
     board.record(make_heartbeat("second", sent_s=18.0, ends_s=[16.0, 16.0, 17.0]))
-    status = board.get_status(first_sweep=1)
+    status = board.get_status(first_sweep=1, n_blocks=2)
     assert [(sweep.number, sweep.ended_s) for sweep in status.sweeps] == [(1, 3.0), (2, 7.0)]
     assert status.busy_fractions == {"second": 0.25}
     assert status.bytes_per_s == 10.0

@@ -1,0 +1,72 @@
+"""Ends an asynchronous fit whose peers are alive but make no progress.
+
+Every request of a peer has a timeout, but the peer then tries again, because it cannot tell whether
+the others are stuck or merely slow. The driver hears from all of them, so it sets the deadline.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from dask_dml._asynchronous.progress import TrainingStatus
+from dask_dml.errors import FitError
+
+logger = logging.getLogger(__name__)
+
+_WARN_AFTER_S = 30.0
+# The limit is generous, because a peer that replaces a lost one has to read its blocks first.
+_MIN_LIMIT_S = 600.0
+
+
+class Watchdog:
+    """Logs what a stalled fit is waiting for, and raises a `FitError` if that takes too long."""
+
+    def __init__(self, run_id: str, n_blocks: int, wait_for_workers_s: float) -> None:
+        self._run_id = run_id
+        self._n_blocks = n_blocks
+        self._limit_s = max(wait_for_workers_s, _MIN_LIMIT_S)
+        self._steps = 0.0
+        self._stalled_since_s: float | None = None
+        self._has_warned = False
+
+    def check(self, status: TrainingStatus | None, now_s: float) -> None:
+        """Examine the latest status, which is None if the rendezvous did not reply."""
+        cause = self._explain_stall(status)
+        if status is not None:
+            self._steps = status.steps
+        if not cause:
+            self._stalled_since_s = None
+            self._has_warned = False
+            return
+        if self._stalled_since_s is None:
+            self._stalled_since_s = now_s
+        stalled_s = now_s - self._stalled_since_s
+        message = f"run {self._run_id} has made no progress for {stalled_s:.0f} s: {cause}"
+        if stalled_s > self._limit_s:
+            advice = (
+                f"To wait longer, set FaultPolicy(wait_for_workers_s=...) above {stalled_s:.0f}"
+            )
+            raise FitError(f"{message}. {advice}", self._run_id)
+        if stalled_s > _WARN_AFTER_S and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s. It waits for at most %g s", message, self._limit_s)
+
+    def _explain_stall(self, status: TrainingStatus | None) -> str:
+        """Return what the fit is waiting for and what helps, or "" if it is making progress."""
+        if status is None:
+            return "the scheduler does not reply. Check its load and its logs"
+        # Until a peer has joined, there are only ordinary tasks, which the executor supervises.
+        if status.sweeps or status.n_blocks == 0:
+            return ""
+        if status.n_blocks < self._n_blocks:
+            return (
+                f"the tasks for {self._n_blocks - status.n_blocks} of {self._n_blocks} blocks have "
+                "not started to train, and all must run at the same time. Free the workers' "
+                "threads and resources, or train synchronously"
+            )
+        if status.is_computing or status.steps != self._steps:
+            return ""
+        return (
+            "all workers are waiting for each other's messages. Check the network between them, or "
+            "train synchronously"
+        )
