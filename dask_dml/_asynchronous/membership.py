@@ -7,8 +7,9 @@ so programs need no locks.
 
 The *rendezvous* is the registry of peers. It runs on the scheduler, which is the first to learn of
 dead workers. It numbers the peers in the order in which they join, and increments a version number,
-the *epoch*, whenever the membership changes. It also selects which peers host the parameter server.
-The model's parameters are divided into shards called *key ranges*, and two peers host each shard.
+the *generation*, whenever the membership changes. It also selects which peers host the parameter
+server. The model's parameters are divided into shards called *key ranges*, and two peers host each
+shard.
 """
 
 from __future__ import annotations
@@ -118,10 +119,10 @@ class Peer:
 class View:
     """A snapshot of the active peers, listed in the order in which they joined.
 
-    ``epoch`` is the snapshot's version number, which increases whenever the membership changes.
+    ``generation`` is its version number, which increases whenever the membership changes.
     """
 
-    epoch: int = -1
+    generation: int = -1
     peers: tuple[Peer, ...] = ()
     # For each shard ("key range") of the parameter server, the numbers of the peers that host it:
     # first the primary, then the replica.
@@ -144,7 +145,7 @@ class Rendezvous:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._epoch, self._view = 0, dict[str, Any]()
+        self._generation, self._view = 0, dict[str, Any]()
         self._reply_s = _REPLY_S
         self._peers: dict[int, Peer] = {}
         # For each parameter-server shard, the peer numbers of its primary and its replica.
@@ -194,8 +195,8 @@ class Rendezvous:
         hosts = {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()}
         view = {"members": list(map(astuple, present)), "hosts": hosts}
         if view != self._view:
-            self._epoch, self._view = self._epoch + 1, view
-        header = {"member": number, "epoch": self._epoch, "reply_s": self._reply_s}
+            self._generation, self._view = self._generation + 1, view
+        header = {"member": number, "generation": self._generation, "reply_s": self._reply_s}
         return Message("view", view | header)
 
     def remove_worker(self, worker: str) -> None:
@@ -342,9 +343,9 @@ class Registration:
         values = reply.values
         if message.kind == "join":
             self.number = values["member"]
-        if values["epoch"] > self.view.epoch:
+        if values["generation"] > self.view.generation:
             peers = tuple(Peer(*peer) for peer in values["members"])
-            self.view = View(values["epoch"], peers, values["hosts"], values["reply_s"])
+            self.view = View(values["generation"], peers, values["hosts"], values["reply_s"])
 
 
 class Trainer(Protocol):
@@ -358,7 +359,7 @@ class Trainer(Protocol):
         """Return a peer's request handler, and a generator that trains and returns the result."""
 
 
-class EpochEndedError(Exception):
+class GenerationEndedError(Exception):
     """Raised while waiting for a peer, if the set of peers has changed or the fit has finished."""
 
 
@@ -374,19 +375,19 @@ class Exchange:
         self.point = point
         self.objectives: list[float] = []
         self._registration = registration
-        self._epoch = -1
+        self._generation = -1
         self._published: dict[tuple[int, str, int], Message] = {}
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle another peer's request for the current parameters or for a published array."""
         values = message.values
-        if values["epoch"] > self._registration.view.epoch:
+        if values["generation"] > self._registration.view.generation:
             yield from self._registration.renew()
         if message.kind == "describe":
             return Message("array", {}, {"array": self.point})
-        key = values["epoch"], values["kind"], values["number"]
-        yield Until(lambda: key in self._published or key[0] < self._epoch, HOLD_S)
-        is_over = key[0] < self._registration.view.epoch
+        key = values["generation"], values["kind"], values["number"]
+        yield Until(lambda: key in self._published or key[0] < self._generation, HOLD_S)
+        is_over = key[0] < self._registration.view.generation
         return self._published.get(key, Message("moved" if is_over else "wait"))
 
     def join(self) -> Program[None]:
@@ -395,32 +396,32 @@ class Exchange:
         yield from registration.join()
         for peer in registration.view.peers:
             if peer.number != registration.number:
-                message = Message("describe", {"epoch": registration.view.epoch})
+                message = Message("describe", {"generation": registration.view.generation})
                 reply = yield from registration.call(peer, message, HOLD_S)
                 if reply is not None:
                     self.point = reply.arrays["array"].copy()
                     return
 
-    def begin_epoch(self) -> tuple[Peer, ...]:
+    def begin_generation(self) -> tuple[Peer, ...]:
         """Switch to the latest list of active peers and return it; discard published arrays."""
-        self._epoch = self._registration.view.epoch
+        self._generation = self._registration.view.generation
         self._published.clear()
         return self._registration.view.peers
 
     def publish(self, kind: str, number: int, array: Array) -> None:
         """Make an array available to other peers. Only the last two of each kind are retained."""
-        self._published[self._epoch, kind, number] = Message("array", {}, {"array": array})
-        self._published.pop((self._epoch, kind, number - 2), None)
+        self._published[self._generation, kind, number] = Message("array", {}, {"array": array})
+        self._published.pop((self._generation, kind, number - 2), None)
 
     def fetch(self, kind: str, number: int, peer: Peer) -> Program[Array]:
         """Wait until a peer has published an array, and return it."""
         registration = self._registration
         if peer.number == registration.number:
-            return self._published[self._epoch, kind, number].arrays["array"]
-        message = Message("fetch", {"epoch": self._epoch, "kind": kind, "number": number})
+            return self._published[self._generation, kind, number].arrays["array"]
+        message = Message("fetch", {"generation": self._generation, "kind": kind, "number": number})
         reply: Message | None = None
         while reply is None or reply.kind == "wait":
-            if registration.view.epoch != self._epoch or registration.result is not None:
-                raise EpochEndedError
+            if registration.view.generation != self._generation or registration.result is not None:
+                raise GenerationEndedError
             reply = yield from registration.call(peer, message, HOLD_S, _TRIES)
         return reply.arrays["array"]

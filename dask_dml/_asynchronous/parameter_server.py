@@ -134,7 +134,7 @@ class ServerHost:
     def handle(self, message: Message) -> Program[Message]:
         """Handle a message from another peer and return the reply."""
         registration = self._registration
-        if message.values["epoch"] > registration.view.epoch:
+        if message.values["generation"] > registration.view.generation:
             yield from registration.renew()
         if message.kind == "copy":
             return self._copy(message)
@@ -188,9 +188,9 @@ class ServerHost:
                 self._replica, self._needs_snapshot, self._unconfirmed = replica, True, []
             if replica is None:
                 # Another process may have become the primary while this one was stalled.
-                epoch = registration.view.epoch
+                generation = registration.view.generation
                 yield from registration.renew()
-                if epoch == registration.view.epoch:
+                if generation == registration.view.generation:
                     return True
                 continue
             is_copied = not (self._needs_snapshot or self._unconfirmed)
@@ -208,7 +208,7 @@ class ServerHost:
         unconfirmed, n_sent = self._unconfirmed, len(self._unconfirmed)
         values = {
             "key_range": self._key_range,
-            "epoch": self._registration.view.epoch,
+            "generation": self._registration.view.generation,
             "after": -1 if self._needs_snapshot else self._n_updates - n_sent,
             "n_updates": self._n_updates,
         }
@@ -225,7 +225,7 @@ class ServerHost:
     def _copy(self, message: Message) -> Message:
         """As the replica, apply the updates or the snapshot sent by the primary."""
         values = message.values
-        if values["epoch"] < self._registration.view.epoch or self._is_primary:
+        if values["generation"] < self._registration.view.generation or self._is_primary:
             return _MOVED
         self._replica = None
         received = [decode(array.tobytes()) for array in message.arrays.values()]
@@ -265,7 +265,7 @@ class ServerClient:
             if not hosts:
                 yield from registration.renew(self._key_range)
                 continue
-            sender = {"member": registration.number, "epoch": view.epoch}
+            sender = {"member": registration.number, "generation": view.generation}
             message = Message(kind, {**values, **sender, "key_range": self._key_range}, arrays)
             # The timeout is longer because the server may wait for its replica or for slower peers.
             reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)

@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 
 from dask_dml._asynchronous.membership import (
-    EpochEndedError,
     Exchange,
+    GenerationEndedError,
     OnBlock,
     Peer,
     Program,
@@ -75,8 +75,8 @@ class _DescendingPeer:
             yield from registration.wait_for_peers(self._descent.n_blocks)
             if registration.result is not None:
                 return registration.result
-            with suppress(EpochEndedError):
-                yield from self._train_with(self.exchange.begin_epoch())
+            with suppress(GenerationEndedError):
+                yield from self._train_with(self.exchange.begin_generation())
 
     def _train_with(self, members: Sequence[Peer]) -> Program[None]:
         own = next(member for member in members if member.number == self._registration.number)

@@ -49,7 +49,7 @@ def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
         play(member.join() if member.number < 0 else member.renew(), directory)
     host = ServerHost(members[0], Silent())
     play(members[1].finish(Message("result")), directory)
-    update = Message("update", {"member": 0, "epoch": members[0].view.epoch})
+    update = Message("update", {"member": 0, "generation": members[0].view.generation})
     play(host.handle(update), directory)  # asks the replica
     assert play(host.handle(update), directory).kind == "moved"
 
@@ -64,7 +64,7 @@ def test_a_member_that_waits_hears_of_a_result_only_when_the_directory_has_it():
         state.result = Message("finished")
         return condition()
 
-    request = Message("next", {"member": 0, "epoch": member.view.epoch})
+    request = Message("next", {"member": 0, "generation": member.view.generation})
     assert play(host.handle(request), directory, wait=end).kind == "wait"
     assert play(host.handle(request), directory).kind == "finished"
     assert member.result is not None
@@ -77,7 +77,7 @@ def test_a_primary_that_waits_finds_out_that_others_have_replaced_it():
         play(member.join(), directory)
     host = ServerHost(members[0], Silent())
     play(members[0].renew(), directory)
-    request = Message("next", {"member": 0, "epoch": members[0].view.epoch})
+    request = Message("next", {"member": 0, "generation": members[0].view.generation})
     play(members[1].call(members[1].view.peers[0], Message("next")), directory)
     play(host.handle(request), directory)
     assert members[0].view.hosts_of(0)[0].number != 0

@@ -25,8 +25,8 @@ import scipy.linalg
 
 from dask_dml._asynchronous.fit import fit_asynchronously
 from dask_dml._asynchronous.membership import (
-    EpochEndedError,
     Exchange,
+    GenerationEndedError,
     OnBlock,
     Peer,
     Program,
@@ -228,16 +228,17 @@ class PeerFit:
             yield from registration.wait_for_peers(self.n_blocks)
             if registration.result is not None:
                 return registration.result
-            with suppress(EpochEndedError):
-                yield from self._train_for_an_epoch(registration, exchange)
+            with suppress(GenerationEndedError):
+                yield from self._train_for_a_generation(registration, exchange)
 
-    def _train_for_an_epoch(self, registration: Registration, exchange: Exchange) -> Program[None]:
+    def _train_for_a_generation(
+        self, registration: Registration, exchange: Exchange
+    ) -> Program[None]:
         """Train until a worker joins or leaves, or the fit ends.
 
-        Either event raises `EpochEndedError`. An "epoch" here is a period with a fixed set of
-        workers, not a pass over the data.
+        Either event raises `GenerationEndedError`.
         """
-        members = exchange.begin_epoch()
+        members = exchange.begin_generation()
         own = next(member for member in members if member.number == registration.number)
         groups = arrange_groups(members, self.groups)
         check_n_peers(self.mixing, members, len(groups), self.n_blocks)
