@@ -19,9 +19,8 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._asynchronous.gossip import Exchange, GenerationEndedError
 from dask_dml._asynchronous.membership import (
-    Exchange,
-    GenerationEndedError,
     OnBlock,
     Peer,
     Program,

@@ -178,7 +178,7 @@ def solve(
         kept_fraction = 0.0 if sample is None else sample.fraction
         loss = type(problem.loss).__name__
         if not plan.is_synchronous:
-            from dask_dml.linear_model._asynchronous.peers import minimise_asynchronously
+            from dask_dml.linear_model._asynchronous.minimize import minimise_asynchronously
 
             spec = run.describe(plan.name, loss, _REQUESTED)
             outcome = minimise_asynchronously(

@@ -1,13 +1,10 @@
-"""Asynchronous fits, in which workers train on their own blocks and exchange messages.
+"""Peer-to-peer training of linear models.
 
-The result is used as a warm start for a few synchronous rounds, which bound the optimality gap.
-
-The workers either share a parameter server (`incremental_newton`) or are peers. Each peer has its
-own parameters and communicates only with its neighbours. With the default rule, "tracking", each
-peer also tracks the gradient of the whole objective: it averages its estimate with its neighbours'
-and adds the change in its local gradient. All peers therefore converge to the optimum, however
-heterogeneous their data are. The rules "d-psgd" and "plain" lack this correction, and stop at some
-distance from the optimum.
+Each peer has its own parameters and communicates only with its neighbours. With the default rule,
+"tracking", each peer also tracks the gradient of the whole objective: it averages its estimate with
+its neighbours' and adds the change in its local gradient. All peers therefore converge to the
+optimum, however heterogeneous their data are. The rules "d-psgd" and "plain" lack this correction,
+and stop at some distance from the optimum.
 
 See Nedić, Olshevsky & Shi 2017 (gradient tracking); Lian et al. 2017 (D-PSGD).
 """
@@ -16,28 +13,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count
-from typing import Any, cast
 
 import numpy as np
 import scipy.linalg
 
-from dask_dml._asynchronous.fit import fit_asynchronously
+from dask_dml._asynchronous.gossip import Exchange, GenerationEndedError
 from dask_dml._asynchronous.membership import (
-    Exchange,
-    GenerationEndedError,
     OnBlock,
     Peer,
     Program,
     Registration,
     Responder,
-    Trainer,
 )
 from dask_dml._asynchronous.progress import SweepLog
-from dask_dml._asynchronous.rounds import Rounds
 from dask_dml._asynchronous.topology import (
-    TrainingPlan,
     arrange_groups,
     check_n_peers,
     count_mixings,
@@ -46,44 +37,13 @@ from dask_dml._asynchronous.topology import (
     mixing_weights,
 )
 from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.loop import (
-    Callback,
-    FitEnded,
-    FitStarted,
-    RunSpec,
-    combine_callbacks,
-)
-from dask_dml._engine.query import Executor, RoundResult
-from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.incremental_newton import (
-    AsynchronousFit,
     BlockEvaluation,
-    Journal,
-    choose_ridge,
-    read_journal,
-    write_journal,
 )
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._objective.queries import PerBlockQuery
 from dask_dml.linear_model._objective.request import Ask
-from dask_dml.linear_model._solvers.auto import choose_around_async
-from dask_dml.linear_model._solvers.minimize import Outcome, minimise
-from dask_dml.linear_model._solvers.newton import Newton
-from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
-from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
-# Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
-_MAX_COORDINATES = 4000
-# Time budget for the initial Hessian estimate, relative to computing one gradient on all rows.
-_HESSIAN_PASSES = 0.5
-# Peers stop when the predicted decrease of the objective falls to this fraction of the tolerance.
-# The margin is needed because the optimality gap is checked afterwards with an upper bound, which
-# is a few times the true gap.
-_PEER_TOL_FACTOR = 0.1
 # Initial step size for each update rule, where 1 is a full Newton step. With larger steps, peers
 # with heterogeneous data drift apart faster than averaging with neighbours brings them together.
 _INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
@@ -93,106 +53,6 @@ _INITIAL_STEP_SIZE = {"tracking": 0.5, "d-psgd": 0.1, "plain": 0.5}
 _PATIENCE = 5
 _DIVERGENCE_FACTOR = 100.0
 _MAX_ROUNDS = 1000  # peers stop after this many exchanges, even if they have not converged
-
-
-def minimise_asynchronously(
-    plan: TrainingPlan,
-    problem: Problem,
-    start: Array,
-    executor: Executor,
-    run: RunSpec,
-    summary: RoundResult[DataSummary],
-    listeners: Sequence[Callback],
-    passes: float,
-    local_fraction: float,
-) -> Outcome:
-    """Train asynchronously on the workers, then bound the optimality gap in synchronous rounds.
-
-    See `minimise` for the parameters, and `choose_solver` for ``local_fraction``. Raises
-    `IncompatibleError` if the problem has too many coefficients, or if the file given as
-    ``Runtime(journal=...)`` belongs to a different fit.
-    """
-    d = problem.n_coordinates
-    if d > _MAX_COORDINATES:
-        raise IncompatibleError(
-            f"Runtime(topology={plan.topology!r}, consistency={plan.consistency!r}) stores a dense "
-            f"Hessian, but the model has {d:,} coefficients: use the default runtime for more "
-            f"than {_MAX_COORDINATES:,}"
-        )
-    row_chunks = executor.source.row_chunks
-    journal = read_journal(plan.journal, row_chunks)
-    emit = combine_callbacks(listeners)
-    emit(FitStarted(run, summary))
-    rounds = Rounds(run, emit, passes)
-    shared = executor, run, summary, (rounds.forward,)
-
-    def run_synchronously(solver: Minimiser[Any], first: Array) -> Outcome:
-        return minimise(problem, solver, first, *shared, rounds.passes, compares_workers=True)
-
-    before, after = choose_around_async(problem, run.tol, run.max_iter, local_fraction)
-    # Start from a fit to a subsample. Skip this if the caller has supplied a warm start, which is
-    # a better starting point.
-    if before is not None and np.array_equal(start, problem.start()):
-        start = run_synchronously(before, start).state.point
-    trainer = _make_trainer(plan, problem, start, executor, rounds, journal)
-    if trainer is not None:
-        result = fit_asynchronously(trainer, executor, plan.transport, rounds)
-        if plan.journal is not None and journal is None:
-            write_journal(plan.journal, row_chunks, result.journal)
-        start = result.point
-    if plan.rule == "tracking":
-        outcome = run_synchronously(after, start)
-    else:
-        # "d-psgd" and "plain" stop short of the optimum. Keep their result as it is, and run zero
-        # Newton iterations just to bound its optimality gap.
-        outcome = run_synchronously(Newton(Goal.from_problem(problem, 0.0, 0)), start)
-        reason = check_convergence(outcome.state.gap, run.tol, obstacle=BIASED)
-        outcome = replace(outcome, state=replace(outcome.state, reason=reason))
-    emit(FitEnded(run, outcome.state.reason, outcome.state.gap))
-    return outcome
-
-
-def _make_trainer(
-    plan: TrainingPlan,
-    problem: Problem,
-    point: Array,
-    executor: Executor,
-    rounds: Rounds,
-    journal: Journal | None,
-) -> Trainer | None:
-    """Build the configuration that the workers need to train asynchronously from `point`.
-
-    Returns None if the gradient or Hessian at `point` is not finite. The synchronous solver that
-    runs next then identifies the faulty worker.
-    """
-    # Estimate the initial Hessian on as many rows as the time budget `_HESSIAN_PASSES` allows. The
-    # minimum is the first subsample size that `growing_fractions` returns.
-    cheap = _HESSIAN_PASSES / (GRAM_COST * problem.n_coordinates)
-    fraction = min(max(cheap, growing_fractions(problem.summary.n_rows, problem.n_terms)[0]), 1.0)
-    sums = rounds.ask(executor, problem.request(Ask(point, 2, fraction)))
-    with single_threaded_blas():
-        evaluation = problem.evaluation(point, sums)
-    hessian, tol = cast("Array", evaluation.hessian), rounds.run.tol
-    if not np.isfinite(hessian).all():
-        return None
-    if not plan.has_server:
-        hessian = hessian + choose_ridge(hessian) * np.eye(len(point))
-        tol, n_blocks = (
-            _PEER_TOL_FACTOR * tol * abs(evaluation.value),
-            len(executor.source.row_chunks),
-        )
-        return PeerFit(
-            problem, point, hessian, n_blocks, tol, plan.rule, plan.mixing, plan.grouping
-        )
-    per_block = rounds.ask(executor, PerBlockQuery(problem.request(Ask(point, 1))))
-    losses = [problem.losses(block) for block in per_block.blocks]
-    value = sum(loss.value for loss in losses) + 0.5 * float(problem.convexity @ point**2)
-    gradients = np.stack([loss.gradient for loss in losses])
-    if not np.isfinite(gradients).all():
-        return None
-    return AsynchronousFit(
-        problem, point, value, gradients, hessian, fraction, tol, plan.staleness, journal
-    )
 
 
 @dataclass(frozen=True, eq=False)
