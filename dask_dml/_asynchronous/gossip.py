@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import numpy as np
+
 from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Until
+from dask_dml._asynchronous.topology import (
+    arrange_groups,
+    check_n_peers,
+    list_neighbours,
+    mixing_weights,
+)
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._utils.typing import Array
 
@@ -26,25 +37,25 @@ class Exchange:
     def __init__(self, registration: Registration, point: Array) -> None:
         self.point = point
         self.objectives: list[float] = []
-        self._registration = registration
+        self.registration = registration
         self._generation = -1
         self._published: dict[tuple[int, str, int], Message] = {}
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle another peer's request for the current parameters or for a published array."""
         values = message.values
-        if values["generation"] > self._registration.view.generation:
-            yield from self._registration.renew()
+        if values["generation"] > self.registration.view.generation:
+            yield from self.registration.renew()
         if message.kind == "describe":
             return Message("array", {}, {"array": self.point})
         key = values["generation"], values["kind"], values["number"]
         yield Until(lambda: key in self._published or key[0] < self._generation, HOLD_S)
-        is_over = key[0] < self._registration.view.generation
+        is_over = key[0] < self.registration.view.generation
         return self._published.get(key, Message("moved" if is_over else "wait"))
 
     def join(self) -> Program[None]:
         """Join the group, starting from a peer's current parameters."""
-        registration = self._registration
+        registration = self.registration
         yield from registration.join()
         for peer in registration.view.peers:
             if peer.number != registration.number:
@@ -56,9 +67,9 @@ class Exchange:
 
     def begin_generation(self) -> tuple[Peer, ...]:
         """Switch to the latest list of active peers and return it; discard published arrays."""
-        self._generation = self._registration.view.generation
+        self._generation = self.registration.view.generation
         self._published.clear()
-        return self._registration.view.peers
+        return self.registration.view.peers
 
     def publish(self, kind: str, number: int, array: Array) -> None:
         """Make an array available to other peers. Only the last two of each kind are retained."""
@@ -67,7 +78,7 @@ class Exchange:
 
     def fetch(self, kind: str, number: int, peer: Peer) -> Program[Array]:
         """Wait until a peer has published an array, and return it."""
-        registration = self._registration
+        registration = self.registration
         if peer.number == registration.number:
             return self._published[self._generation, kind, number].arrays["array"]
         message = Message("fetch", {"generation": self._generation, "kind": kind, "number": number})
@@ -77,3 +88,87 @@ class Exchange:
                 raise GenerationEndedError
             reply = yield from registration.call(peer, message, HOLD_S, _TRIES)
         return reply.arrays["array"]
+
+
+class Gossip:
+    """One peer's group and neighbours during one generation of the membership.
+
+    A group has a single worker, except in the hybrid topology. Only its leader has neighbours, and
+    the other members are its followers. All methods that wait may raise `GenerationEndedError`.
+    """
+
+    def __init__(
+        self, exchange: Exchange, groups: Sequence[Sequence[Peer]], mixing: str | Array | None
+    ) -> None:
+        ranks = {peer: rank for rank, group in enumerate(groups) for peer in group}
+        leaders = [group[0] for group in groups]
+        self.exchange = exchange
+        self.own = next(peer for peer in ranks if peer.number == exchange.registration.number)
+        self.oldest = min(ranks, key=lambda peer: peer.number)  # the peer that joined first
+        rank = ranks[self.own]
+        self.leader, *self._followers = groups[rank]
+        self.is_leader = self.own == self.leader
+        self.matrix = mixing_weights(mixing, len(groups))
+        linked = list_neighbours(self.matrix, rank)
+        self.neighbours = [leaders[other] for other in linked]  # including this group's leader
+        self.weights = self.matrix[rank, linked]  # one for each neighbour
+        self.n_swaps = 0
+        self._n_sums = 0
+        self._is_reporter = self.own.number == min(leader.number for leader in leaders)
+
+    def send_to_leader(self, array: Array) -> None:
+        """As a follower, contribute an array to the leader's next `sum_group`."""
+        self.exchange.publish("sums", self._n_sums, array)
+        self._n_sums += 1
+
+    def sum_group(self, array: Array) -> Program[Array]:
+        """As the leader, return the sum of an array and those that the followers send."""
+        for follower in self._followers:
+            array = array + (yield from self.exchange.fetch("sums", self._n_sums, follower))
+        self._n_sums += 1
+        return array
+
+    def swap(self, array: Array) -> Program[Array]:
+        """Send a vector to the neighbours, and return theirs as the rows of a matrix."""
+        self.n_swaps += 1
+        self.exchange.publish("swap", self.n_swaps, array)
+        swapped = np.empty((len(self.neighbours), len(array)))
+        for row, neighbour in zip(swapped, self.neighbours, strict=True):
+            row[:] = yield from self.exchange.fetch("swap", self.n_swaps, neighbour)
+        return swapped
+
+    def mix(self, array: Array, n_times: int) -> Program[Array]:
+        """Replace a vector by the weighted mean of the neighbours' vectors, ``n_times`` times."""
+        for _ in range(n_times):
+            array = self.weights @ (yield from self.swap(array))
+        return array
+
+    def log_sweeps(self, objectives: Sequence[float] | Array) -> None:
+        """Report the objective of each pass so far. The oldest leader speaks for all peers."""
+        if self._is_reporter:
+            self.exchange.registration.sweep_log.update(objectives, passes=len(objectives))
+
+
+def run_gossip(
+    train: Callable[[Gossip], Program[Message]],
+    exchange: Exchange,
+    *,
+    n_blocks: int,
+    mixing: str | Array | None,
+    groups: str | Sequence[Sequence[str]] | None,
+) -> Program[Message]:
+    """Run ``train`` on a peer that has joined, and start it again whenever the membership changes.
+
+    The first peer on which ``train`` returns ends the fit, and all peers return its result.
+    """
+    registration = exchange.registration
+    while True:
+        yield from registration.wait_for_peers(n_blocks)
+        if registration.result is not None:
+            return registration.result
+        members = exchange.begin_generation()
+        arranged = arrange_groups(members, groups)
+        check_n_peers(mixing, members, len(arranged), n_blocks)
+        with suppress(GenerationEndedError):
+            result = yield from train(Gossip(exchange, arranged, mixing))
+            yield from registration.finish(result)

@@ -12,28 +12,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
 import numpy as np
 
-from dask_dml._asynchronous.gossip import Exchange, GenerationEndedError
-from dask_dml._asynchronous.membership import (
-    OnBlock,
-    Peer,
-    Program,
-    Registration,
-    Responder,
-)
-from dask_dml._asynchronous.topology import (
-    arrange_groups,
-    check_n_peers,
-    count_mixings,
-    list_neighbours,
-    mixing_weights,
-)
+from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
+from dask_dml._asynchronous.membership import OnBlock, Peer, Program, Registration, Responder
+from dask_dml._asynchronous.topology import count_mixings
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.local_sgd import DescentState, LocalDescent, StepSums
 from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
@@ -63,54 +50,46 @@ class _DescendingPeer:
 
     def __init__(self, fit: PeerDescent, registration: Registration) -> None:
         self.exchange = Exchange(registration, np.empty(0))
-        self._fit, self._descent, self._registration = fit, fit.descent, registration
+        self._fit = fit
+        self._descent = fit.descent
         self._state = fit.descent.start()
 
     def train(self) -> Program[Message]:
         """Train until the fit is over, and start again whenever a worker joins or leaves."""
-        registration = self._registration
-        yield from registration.join()
-        while True:
-            yield from registration.wait_for_peers(self._descent.n_blocks)
-            if registration.result is not None:
-                return registration.result
-            with suppress(GenerationEndedError):
-                yield from self._train_with(self.exchange.begin_generation())
+        yield from self.exchange.registration.join()
+        program = run_gossip(
+            self._descend,
+            self.exchange,
+            n_blocks=self._descent.n_blocks,
+            mixing=self._fit.mixing,
+            groups=self._fit.groups,
+        )
+        return (yield from program)
 
-    def _train_with(self, members: Sequence[Peer]) -> Program[None]:
-        own = next(member for member in members if member.number == self._registration.number)
-        groups = arrange_groups(members, self._fit.groups)
-        check_n_peers(self._fit.mixing, members, len(groups), self._descent.n_blocks)
-        rank = next(rank for rank, group in enumerate(groups) if own in group)
-        weights = mixing_weights(self._fit.mixing, len(groups))
-        linked = list_neighbours(weights, rank)
-        neighbours, (leader, *followers) = [groups[other][0] for other in linked], groups[rank]
-        n_mixings, exchange = count_mixings(weights, _DISAGREEMENT), self.exchange
+    def _descend(self, gossip: Gossip) -> Program[Message]:
+        exchange = self.exchange
+        n_mixings = count_mixings(gossip.matrix, _DISAGREEMENT)
         # Peers may be in different rounds, or new. All continue from the one that joined first.
         exchange.publish("state", 0, _pack(self._state))
-        self._state = self._unpack((yield from exchange.fetch("state", 0, members[0])))
+        self._state = self._unpack((yield from exchange.fetch("state", 0, gossip.oldest)))
         for number in count():
             if self._state.reason:
                 break
-            if own == members[0]:
-                objectives = self._state.progress.objectives
-                self._registration.sweep_log.update(objectives, passes=len(objectives))
+            gossip.log_sweeps(self._state.progress.objectives)
             query = self._descent.ask(self._state)
-            sums = yield from self._sum_blocks(query, own)
-            if own != leader:
-                exchange.publish("sums", number, sums)
-                sums = yield from exchange.fetch("mean", number, leader)
+            sums = yield from self._sum_blocks(query, gossip.own)
+            if gossip.is_leader:
+                sums = yield from gossip.sum_group(sums)
+                mean = yield from gossip.mix(sums, n_mixings)
+                exchange.publish("mean", number, mean)
             else:
-                for follower in followers:
-                    sums = sums + (yield from exchange.fetch("sums", number, follower))
-                for step in range(number * n_mixings, (number + 1) * n_mixings):
-                    sums = weights[rank, linked] @ (yield from self._swap(sums, step, neighbours))
-                exchange.publish("mean", number, sums)
-            self._tell(query, sums)
+                gossip.send_to_leader(sums)
+                mean = yield from exchange.fetch("mean", number, gossip.leader)
+            self._tell(query, mean)
         state = self._state
         values = {"passes": float(state.n_iter), "clock": state.clock, "reason": state.reason}
         arrays = {"point": state.tables, "objectives": state.progress.objectives}
-        yield from self._registration.finish(Message("finished", values, arrays))
+        return Message("finished", values, arrays)
 
     def _sum_blocks(self, query: Any, own: Peer) -> Program[Array]:
         """Run SGD on this peer's blocks, and return the fields of their `StepSums` as a vector."""
@@ -119,14 +98,6 @@ class _DescendingPeer:
             sums = yield OnBlock(block, query)
             total = total + np.concatenate([[sums.n_rows], sums.losses, sums.state.ravel()])
         return np.asarray(total)
-
-    def _swap(self, sums: Array, step: int, neighbours: Sequence[Peer]) -> Program[Array]:
-        """Send a vector to the neighbours, and return theirs as the rows of a matrix."""
-        self.exchange.publish("gossip", step, sums)
-        swapped = np.empty((len(neighbours), len(sums)))
-        for row, neighbour in zip(swapped, neighbours, strict=True):
-            row[:] = yield from self.exchange.fetch("gossip", step, neighbour)
-        return swapped
 
     def _tell(self, query: Any, sums: Array) -> None:
         # The numbers of rows were averaged too, so the ratios are means over the rows.

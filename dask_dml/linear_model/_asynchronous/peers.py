@@ -12,35 +12,18 @@ See Nedić, Olshevsky & Shi 2017 (gradient tracking); Lian et al. 2017 (D-PSGD).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
 import numpy as np
 import scipy.linalg
 
-from dask_dml._asynchronous.gossip import Exchange, GenerationEndedError
-from dask_dml._asynchronous.membership import (
-    OnBlock,
-    Peer,
-    Program,
-    Registration,
-    Responder,
-)
-from dask_dml._asynchronous.progress import SweepLog
-from dask_dml._asynchronous.topology import (
-    arrange_groups,
-    check_n_peers,
-    count_mixings,
-    diameter,
-    list_neighbours,
-    mixing_weights,
-)
+from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
+from dask_dml._asynchronous.membership import OnBlock, Peer, Program, Registration, Responder
+from dask_dml._asynchronous.topology import count_mixings, diameter
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._asynchronous.incremental_newton import (
-    BlockEvaluation,
-)
+from dask_dml.linear_model._asynchronous.incremental_newton import BlockEvaluation
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.request import Ask
 
@@ -79,40 +62,30 @@ class PeerFit:
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         exchange = Exchange(registration, self.point)
-        return exchange.handle, self._train(registration, exchange)
+        return exchange.handle, self._train(exchange)
 
-    def _train(self, registration: Registration, exchange: Exchange) -> Program[Message]:
+    def _train(self, exchange: Exchange) -> Program[Message]:
         """Train until the fit is over, and return its result."""
         yield from exchange.join()
+        program = run_gossip(
+            self._lead_or_follow,
+            exchange,
+            n_blocks=self.n_blocks,
+            mixing=self.mixing,
+            groups=self.groups,
+        )
+        return (yield from program)
+
+    def _lead_or_follow(self, gossip: Gossip) -> Program[Message]:
+        """Train for one generation. A follower evaluates its leader's points until that ends."""
+        if gossip.is_leader:
+            return (yield from Leader(self, gossip).train())
+        exchange = gossip.exchange
+        numbers = count()
         while True:
-            yield from registration.wait_for_peers(self.n_blocks)
-            if registration.result is not None:
-                return registration.result
-            with suppress(GenerationEndedError):
-                yield from self._train_for_a_generation(registration, exchange)
-
-    def _train_for_a_generation(
-        self, registration: Registration, exchange: Exchange
-    ) -> Program[None]:
-        """Train until a worker joins or leaves, or the fit ends.
-
-        Either event raises `GenerationEndedError`.
-        """
-        members = exchange.begin_generation()
-        own = next(member for member in members if member.number == registration.number)
-        groups = arrange_groups(members, self.groups)
-        check_n_peers(self.mixing, members, len(groups), self.n_blocks)
-        rank = next(rank for rank, group in enumerate(groups) if own in group)
-        leader = groups[rank][0]
-        if leader == own:
-            is_oldest = own.number == min(group[0].number for group in groups)
-            log = registration.sweep_log if is_oldest else SweepLog()
-            result = yield from Leader(self, exchange, groups, rank, log).train()
-            yield from registration.finish(result)
-            return
-        for number in count():
-            exchange.point = yield from exchange.fetch("point", number, leader)
-            exchange.publish("sums", number, (yield from self.sum_blocks(exchange.point, own)))
+            exchange.point = yield from exchange.fetch("point", next(numbers), gossip.leader)
+            sums = yield from self.sum_blocks(exchange.point, gossip.own)
+            gossip.send_to_leader(sums)
 
     def sum_blocks(self, point: Array, member: Peer) -> Program[Array]:
         """Return the unpenalised gradient of a worker's blocks, with their total loss appended."""
@@ -139,29 +112,16 @@ class Leader:
     of the estimated Hessian, with the value of the objective appended.
     """
 
-    def __init__(
-        self,
-        fit: PeerFit,
-        exchange: Exchange,
-        groups: Sequence[Sequence[Peer]],
-        rank: int,
-        log: SweepLog,
-    ) -> None:
-        self._log = log
+    def __init__(self, fit: PeerFit, gossip: Gossip) -> None:
         self._fit = fit
-        self._exchange = exchange
-        self._own, *self._followers = groups[rank]
-        self._n_groups = len(groups)
-        weights = mixing_weights(fit.mixing, len(groups))
-        linked = list_neighbours(weights, rank)
-        self._neighbours = [groups[other][0] for other in linked]
-        self._weights = weights[rank, linked]
-        self._n_mixings = count_mixings(weights) if fit.rule == "tracking" else 1
-        self._window = -(-diameter(weights) // self._n_mixings)
+        self._gossip = gossip
+        self._exchange = gossip.exchange
+        self._n_groups = len(gossip.matrix)
+        self._n_mixings = count_mixings(gossip.matrix) if fit.rule == "tracking" else 1
+        self._window = -(-diameter(gossip.matrix) // self._n_mixings)
         self._factor = scipy.linalg.cho_factor(fit.hessian)
         # The largest estimate, among those this peer has heard, of how far the objective can fall.
         self._error = np.inf
-        self._n_rounds = 0
         self._n_evaluations = 0
 
     def train(self) -> Program[Message]:
@@ -170,7 +130,7 @@ class Leader:
         while (point := (yield from self._descend(step / 4.0**n_back))) is None:
             n_back += 1
         objectives = self._exchange.objectives
-        values = {"n_rounds": self._n_rounds, "n_back": n_back, "passes": len(objectives)}
+        values = {"n_rounds": self._gossip.n_swaps, "n_back": n_back, "passes": len(objectives)}
         return Message("finished", values, {"point": point, "objectives": np.array(objectives)})
 
     def _descend(self, step: float) -> Program[Array | None]:
@@ -187,7 +147,7 @@ class Leader:
                 last = point
                 point, own, tracked = yield from self._advance(point, own, tracked, step)
             error = self._expected_decrease((point - last) / step)
-            if self._error <= self._fit.tol or self._n_rounds >= _MAX_ROUNDS:
+            if self._error <= self._fit.tol or self._gossip.n_swaps >= _MAX_ROUNDS:
                 return (yield from self._consensus(point))
             n_worse += 1
             if self._error < least:
@@ -240,13 +200,14 @@ class Leader:
 
     def _mix_evaluations(self, point: Array) -> Program[Array]:
         """Have each neighbour run `_evaluate` at this peer's point; return the weighted mean."""
-        points, number = (yield from self._exchange_arrays(point)), self._n_rounds
-        for neighbour, theirs in zip(self._neighbours, points, strict=True):
+        points = yield from self._exchange_arrays(point)
+        number = self._gossip.n_swaps
+        for neighbour, theirs in zip(self._gossip.neighbours, points, strict=True):
             evaluation = yield from self._evaluate(theirs)
             self._exchange.publish(f"evaluation for {neighbour.number}", number, evaluation)
         mean = np.zeros(len(point) + 1)
-        for neighbour, weight in zip(self._neighbours, self._weights, strict=True):
-            kind = f"evaluation for {self._own.number}"
+        for neighbour, weight in zip(self._gossip.neighbours, self._gossip.weights, strict=True):
+            kind = f"evaluation for {self._gossip.own.number}"
             mean += weight * (yield from self._exchange.fetch(kind, number, neighbour))
         self._exchange.objectives += len(points) * [mean[-1]]
         return mean
@@ -254,16 +215,12 @@ class Leader:
     def _mix(self, array: Array) -> Program[Array]:
         """Take the weighted mean of an array and the neighbours' arrays, `_n_mixings` times."""
         for _ in range(self._n_mixings):
-            array = self._weights @ (yield from self._exchange_arrays(array))
+            array = self._gossip.weights @ (yield from self._exchange_arrays(array))
         return array
 
     def _exchange_arrays(self, array: Array) -> Program[Array]:
-        """Send an array to all neighbours, and return their arrays as the rows of a matrix."""
-        self._n_rounds += 1
-        self._exchange.publish("round", self._n_rounds, np.append(array, self._error))
-        swapped = np.empty((len(self._neighbours), len(array) + 1))
-        for row, neighbour in zip(swapped, self._neighbours, strict=True):
-            row[:] = yield from self._exchange.fetch("round", self._n_rounds, neighbour)
+        """Like `Gossip.swap`, but also pass on the largest error that this peer has heard of."""
+        swapped = yield from self._gossip.swap(np.append(array, self._error))
         self._error = float(swapped[:, -1].max())
         return swapped[:, :-1]
 
@@ -273,13 +230,12 @@ class Leader:
         The loss is multiplied by the number of groups. Averaging the results of all groups
         therefore gives the values for the full data.
         """
-        self._log.update(self._exchange.objectives, passes=len(self._exchange.objectives))
+        self._gossip.log_sweeps(self._exchange.objectives)
         number = self._n_evaluations
         self._n_evaluations += 1
         self._exchange.publish("point", number, point)
-        total = yield from self._fit.sum_blocks(point, self._own)
-        for member in self._followers:
-            total += yield from self._exchange.fetch("sums", number, member)
+        total = yield from self._fit.sum_blocks(point, self._gossip.own)
+        total = yield from self._gossip.sum_group(total)
         convexity = self._fit.problem.convexity
         gradient = self._n_groups * total[:-1] + convexity * point
         value = self._n_groups * total[-1] + 0.5 * float(convexity @ point**2)
