@@ -24,6 +24,7 @@ DISAGREE_ADVICE = "look at these workers and rows, or fit with Runtime(aggregati
 KINDS = {
     "worker-joined": "a worker joined the cluster",
     "worker-lost": "a worker left without notice",
+    "worker-out-of-memory": "a worker died at its memory limit",
     "worker-left": "a worker was retired or closed on request",
     "worker-suspected": "a worker is unresponsive: it gets no new work, and others rerun its tasks",
     "worker-recovered": "a suspected worker is responding again",
@@ -55,7 +56,7 @@ WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
         "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed", DISAGREE,
-        "driver-lost",
+        "driver-lost", "worker-out-of-memory",
     }
 )  # fmt: skip
 

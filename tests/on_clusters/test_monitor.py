@@ -151,6 +151,26 @@ def test_a_stopped_worker_is_suspected_evicted_and_started_again(chief, watch, h
     }  # fmt: skip
 
 
+@pytest.mark.slow
+def test_a_death_at_the_memory_limit_is_told_from_other_deaths(chief, until):
+    def fill_memory():
+        kept = b"x" * 2**30
+        threading.Event().wait(DEADLINE_S)
+        return len(kept)
+
+    killed, full = workers_of(chief)
+    # With this threshold, the worker is not drained before it dies.
+    with MonitorClient(chief, FaultPolicy(loss_probability=1.0), "run-1") as monitor:
+        heard = Heard(monitor)
+        os.kill(pid_of(chief, killed), signal.SIGKILL)
+        until(lambda: heard("worker-lost", killed), "the loss is reported")
+        filling = chief.submit(fill_memory, workers=[full])
+        until(lambda: monitor.out_of_memory and heard("worker-lost", full), "the cause is reported")
+        filling.cancel()
+    assert monitor.out_of_memory == {full: 2**30}
+    assert heard.kinds(full).count("worker-out-of-memory") == 1
+
+
 def test_dask_repeats_a_task_that_kills_its_worker_only_on_the_first_attempt(chief, heard, until):
     # Dask itself would try each on four workers.
     def die():

@@ -79,6 +79,9 @@ class MonitorClient:
         self._reports: deque[FaultReport] = deque()
         # Workers that must not be given tasks, because they are unresponsive or about to be lost.
         self.unavailable: frozenset[str] = frozenset()
+        # Maps each worker that has died at its memory limit to that limit, in bytes. A worker may
+        # appear here shortly before or after its loss is reported.
+        self.out_of_memory: Mapping[str, int] = {}
         self.is_watching = False
         # The consequences of monitor failures that the user has already been warned about. Many
         # workers may fail in the same way, and one warning is enough.
@@ -139,6 +142,8 @@ class MonitorClient:
         loss = {name: message[name] for name in names}
         self._reports.append(FaultReport(FaultEvent.from_message(message), **loss))
         self.unavailable = frozenset(message["unavailable"])
+        if limit_bytes := message.get("memory_limit_bytes"):
+            self.out_of_memory = {**self.out_of_memory, message["worker"]: limit_bytes}
 
     def close(self) -> None:
         """Unregister this fit from the monitor. This is safe to call more than once."""

@@ -70,6 +70,11 @@ _INSPECT_TIMEOUT_S = 2.0
 _RESTART_S = 60.0
 _RESTART_TIMES = 20
 _RETRY_S = 3.0
+# The Dask event topic on which a nanny reports that it kills its worker for using too much memory.
+_MEMORY_KILL_TOPIC = "worker-restart-memory"
+# Nobody reports a kill by the operating system. We assume one if a lost worker's last heartbeat
+# showed this fraction of its memory limit in use.
+_FULL_FRACTION = 0.9
 
 
 @dataclass(slots=True)
@@ -89,6 +94,7 @@ class _Watched:
     n_threads: int
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
+    memory_fraction: float = 0.0  # how much of its memory limit was in use at that time
     # The kinds of task (see `kind_of`) that this worker has completed. It has already imported and
     # compiled the code for these.
     known_kinds: set[str] = field(default_factory=set)
@@ -138,6 +144,8 @@ class FaultMonitor(SchedulerPlugin):
         # For each worker being removed: whether the removal was expected, and the worker's tasks.
         # Dask logs these details just before it calls `remove_worker`.
         self._removals: dict[str, tuple[bool, Iterable[Hashable]]] = {}
+        # This includes lost workers, since a nanny may report the cause after the loss.
+        self._memory_limits_bytes: dict[str, int] = {}
         self._policy = FaultPolicy()
         self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
         self._helpers = Helpers(scheduler, self._report_task_failure)
@@ -309,6 +317,7 @@ class FaultMonitor(SchedulerPlugin):
         ws = self._scheduler.workers[worker]
         if any(run.restriction.allows(ws) for run in self._runs.values()):
             self._workers[worker] = _Watched(ws.nthreads)
+            self._memory_limits_bytes[worker] = ws.memory_limit
             self._detector.add_worker(worker, time.monotonic())
             self._helpers.install(worker, ws.nanny)
 
@@ -334,6 +343,9 @@ class FaultMonitor(SchedulerPlugin):
             kind, evidence = "worker-left", "it reported that it was closing"
         else:
             kind, evidence = watched.reason
+        is_unexplained = is_lost and not watched.has_notice
+        if is_unexplained and watched.memory_fraction >= _FULL_FRACTION:
+            self._report_out_of_memory(worker, "it was last seen close to")
         tasks = scheduler.tasks
         # Workers run tasks in the order of their priority.
         ours = sorted(
@@ -342,8 +354,19 @@ class FaultMonitor(SchedulerPlugin):
         )
         self.publish(
             kind, worker, evidence, "its tasks go to other workers", processing=tuple(ours),
-            blamed=is_lost and not watched.has_notice, threads=watched.n_threads,
+            blamed=is_unexplained, threads=watched.n_threads,
         )  # fmt: skip
+
+    def _report_out_of_memory(self, worker: str, observation: str) -> None:
+        """Publish once that a watched worker has died at its memory limit."""
+        if limit_bytes := self._memory_limits_bytes.pop(worker, 0):
+            self.publish(
+                "worker-out-of-memory",
+                worker,
+                evidence=f"{observation} its memory limit of {limit_bytes / 1e6:.0f} MB",
+                action="treated as lost",
+                memory_limit_bytes=limit_bytes,
+            )
 
     def remove_client(self, scheduler: Scheduler, client: str) -> None:
         """Unregister all fits of a client that has disconnected."""
@@ -379,6 +402,8 @@ class FaultMonitor(SchedulerPlugin):
             self._removals[msg["worker"]] = msg["expected"], frozenset(msg["processing-tasks"])
         elif action == "worker-status-change" and topic in self._workers:
             self._workers[topic].is_closing |= msg["status"] == "closing"
+        elif topic == _MEMORY_KILL_TOPIC:
+            self._report_out_of_memory(msg["worker"], "its nanny killed it at")
         elif topic == FAILURES_TOPIC and msg["worker"] in self._workers:
             details = "monitor-failed", msg["worker"], msg["evidence"], msg["effect"]
             event = FaultEvent(time.time(), *details)
@@ -423,6 +448,7 @@ class FaultMonitor(SchedulerPlugin):
             watched.heard_s = ws.last_seen
             heard_s = ws.last_seen + offset_s
             telemetry = watched.gauge.read(heard_s, ws.metrics["memory"], ws.memory_limit)
+            watched.memory_fraction, _ = telemetry
             self._execute(self._detector.record_heartbeat(worker, heard_s, telemetry))
 
     def _run_stranded(self) -> None:
