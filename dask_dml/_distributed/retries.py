@@ -14,10 +14,14 @@ The first result for a block is used, and later ones are discarded. After the ro
 
 A *poison block* kills any worker that evaluates it, for example by using too much memory. To
 identify such a block, a shard is split once two workers have died on it, and each of its blocks is
-retried in isolation on an idle worker. Because workers may also die for unrelated reasons, these
-retries wait until no worker has died for a moment. A block is declared poison once
-`FaultPolicy.poison_deaths` workers have died on it in succession. The last of these deaths must be
-unambiguous: the worker was running nothing else, and no other worker died at about the same time.
+retried in isolation on an idle worker. Counting deaths is not enough, because a wave of preemptions
+also kills one worker after another, whichever block they hold. But a wave goes on while the block
+is held back. A death is therefore *conclusive* only if the cluster had been calm for `CALM_S`
+seconds when the attempt started, the worker ran nothing else, and no worker died without the block.
+
+A block is declared poison once `FaultPolicy.poison_deaths` workers have died on it in succession,
+the last of them conclusively. A block that has been computed before is probably innocent, so it
+takes two more deaths, and two conclusive ones.
 
 In some queries, such as peer-to-peer training, all shards must run together, so blocks cannot be
 isolated. Only the retry limit applies to those queries.
@@ -33,8 +37,9 @@ import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import count, pairwise
+from itertools import count
 
+from dask_dml._distributed.deaths import DeathLog
 from dask_dml._distributed.faults.policy import FaultPolicy
 
 # Speculative copies of straggling tasks start once this fraction of a round's data is done.
@@ -44,9 +49,10 @@ _STRAGGLER_S = 0.5
 # A block that may be killing workers is retried on its own only after no worker has died for this
 # many seconds. Deaths that are closer together may have a common cause other than the block.
 REST_S = 2.0
-# Worker deaths within this many seconds count as one when we decide whether a block is killing
-# workers, because Dask may have moved the block's task to a worker that was already dead.
-_SIMULTANEOUS_S = 0.25
+# A wave of preemptions is taken to be over once no worker has died or joined for this many seconds.
+CALM_S = 7.0
+# A large cluster may never be calm, so suspected blocks are held back no longer than this.
+MAX_HOLD_S = 30.0
 # Seconds to wait before retrying a failed task. If a worker's death caused the failure, the report
 # of that death may arrive slightly later than the failure itself.
 SETTLE_S = 0.1
@@ -107,8 +113,11 @@ class _Shard:
     # Whether this shard is a single block that is suspected of killing workers. Such a block is
     # retried on its own, on an idle worker.
     is_isolated: bool = False
-    # A worker that died while running only this shard, which suggests that the shard killed it.
-    killed_worker: str = ""
+    # When the latest isolated attempt started, or None if the cluster was not calm at that time.
+    calm_start_s: float | None = None
+    # Whether a worker died while running only that attempt, which suggests that it was the cause.
+    has_killed: bool = False
+    n_conclusive_deaths: int = 0
     # Whether a worker died while running this shard, but something else may have been the cause.
     is_in_doubt: bool = False
 
@@ -119,6 +128,7 @@ class RoundRecovery:
     - ``bandwidth``: the rate, in bytes per second, at which a block is transferred to a second
       worker, or inf if no transfer is needed.
     - ``is_collective``: whether the shards depend on each other, so that all must run together.
+    - ``is_computed_before``: whether the blocks have been through an earlier round.
 
     The attribute ``attempts`` holds every `Attempt` made so far.
     """
@@ -129,6 +139,7 @@ class RoundRecovery:
         block_nbytes: Sequence[float],
         bandwidth: float = math.inf,
         is_collective: bool = False,
+        is_computed_before: bool = False,
     ) -> None:
         self.attempts: dict[AttemptKey, Attempt] = {}
         self._policy = policy
@@ -139,9 +150,14 @@ class RoundRecovery:
         self._open: dict[int, _Shard] = {}
         self._numbers = count()
         self._finished: dict[str, list[Attempt]] = {}
-        # The workers that died while evaluating each block, and the time at which each worker died.
-        self._deaths: dict[int, set[str]] = {}
-        self._died_s: dict[str, float] = {}
+        self._deaths = DeathLog()
+        # The evidence that it takes to declare a block poison.
+        self._min_deaths = policy.poison_deaths + (2 if is_computed_before else 0)
+        self._min_conclusive_deaths = 2 if is_computed_before else 1
+        # Whether some block has so many deaths that its next one should be conclusive. All isolated
+        # blocks then wait, since any of them might disturb the calm.
+        self._needs_calm = False
+        self._held_since_s = -math.inf
 
     @property
     def is_complete(self) -> bool:
@@ -188,19 +204,18 @@ class RoundRecovery:
         This should be called even if the worker was running no attempts. Such a death shows that
         something other than a block is killing workers.
         """
-        self._died_s[worker] = now_s
         missing = set(self.missing)
         attempts = [self.attempts[key] for key in keys if key in self.attempts]
         attempts = [attempt for attempt in attempts if missing.issuperset(attempt.blocks)]
         here = {attempt.key for attempt in attempts}
         here |= {key for key, attempt in self.live.items() if attempt.worker == worker}
+        blocks = frozenset(block for attempt in attempts for block in attempt.blocks)
+        self._deaths.record_death(worker, blocks, now_s)
         for attempt in attempts:
-            for block in attempt.blocks:
-                self._deaths.setdefault(block, set()).add(worker)
             shard = self._open.get(attempt.shard)
             if shard is not None and shard.is_isolated:
                 if len(here) == 1:
-                    shard.killed_worker = worker
+                    shard.has_killed = True
                 else:
                     shard.is_in_doubt = True
 
@@ -219,6 +234,8 @@ class RoundRecovery:
             shard.n_failed += 1
             shard.failure = reason
             shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
+            if shard.is_isolated:
+                self._held_since_s = now_s
 
     def plan_attempts(
         self,
@@ -235,6 +252,10 @@ class RoundRecovery:
         - ``computed``: attempts that have finished and whose result is being fetched. Duplicating
           them would not save time.
         """
+        self._deaths.record_workers(threads, now_s)
+        if not threads:
+            self._held_since_s = now_s
+        self._needs_calm = any(map(self._is_close_to_verdict, self._open.values()))
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
         loads = _WorkerLoads(healthy or threads)
         for attempt in self.live.values():
@@ -278,61 +299,88 @@ class RoundRecovery:
         have died on the shard, it is split into single blocks to find the one responsible.
         """
         shard = self._open[number]
-        if shard.is_isolated:
-            last_death_s = max(self._died_s.values(), default=-math.inf)
-            shard.not_before_s = max(shard.not_before_s, last_death_s + REST_S)
-        if now_s < shard.not_before_s:
+        is_overdue = now_s >= self._held_since_s + MAX_HOLD_S
+        is_resting = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
+        if now_s < shard.not_before_s or (is_resting and not is_overdue):
             return []
-        deaths = max((self._deaths.get(block, set()) for block in shard.blocks), key=len)
-        if (stop := self._check_stop(shard, deaths)) is not None:
+        self._weigh_last_death(shard)
+        if (stop := self._check_poison(shard) or self._check_retries(shard)) is not None:
             shard.not_before_s = math.inf
             return [stop]
-        split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
-        if len(deaths) >= split_from and not (shard.is_isolated or self._is_collective):
-            del self._open[number]
-            # The new shards inherit `n_attempts`, so that their attempts are not numbered from 0.
-            # Dask automatically retries attempt 0, and these retries must stay under our control.
-            for block in shard.blocks:
-                self._open[next(self._numbers)] = replace(
-                    shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
-                )
+        if self._should_split(shard):
+            self._split(number, now_s)
             return []
         if shard.is_isolated:
-            # If it is unclear which block killed a worker, run the suspected blocks one at a time.
-            isolated = [s for s in self._open.values() if s.is_isolated and s.live]
-            is_in_doubt = any(s.is_in_doubt for s in (shard, *isolated))
-            if not loads.n_idle or (isolated and is_in_doubt):
+            is_calm = now_s >= self._deaths.calm_since_s + CALM_S
+            is_held = self._needs_calm and not (is_calm or is_overdue)
+            if is_held or not loads.n_idle or self._must_take_turns(shard):
                 return []
+            shard.calm_start_s = now_s if is_calm else None
         if not (worker := loads.select_least_busy(())):
             return []
         loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
         reason = f"attempt {shard.n_attempts + 1}: {shard.failure}"
         return [self._add_attempt(number, worker, now_s, "work-resubmitted", reason)]
 
-    def _check_stop(self, shard: _Shard, deaths: Collection[str]) -> Stop | None:
-        """Return a `Stop` if the shard keeps killing workers or is out of retries, or else None.
+    def _should_split(self, shard: _Shard) -> bool:
+        if shard.is_isolated or self._is_collective:
+            return False
+        split_from = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
+        return any(len(self._deaths.list_on(block)) >= split_from for block in shard.blocks)
 
-        If another worker died within `REST_S` seconds of the one that ran this shard, the shard may
-        not be to blame. It is then marked `is_in_doubt`, so that its next attempt runs while no
-        other suspected block is running.
-        """
-        blocks, n_blocks = shard.blocks, len(self._weights)
-        workers = tuple(sorted(deaths, key=self._died_s.__getitem__))
-        times_s = [self._died_s[worker] for worker in workers]
-        # Workers that died at the same time count once.
-        n_deaths = 1 + sum(later - at > _SIMULTANEOUS_S for at, later in pairwise(times_s))
-        if shard.killed_worker and n_deaths >= self._policy.poison_deaths:
-            died_s = self._died_s[shard.killed_worker]
-            if sum(abs(at - died_s) < REST_S for at in self._died_s.values()) == 1:
-                reason = (
-                    f"block {blocks[0]} of {n_blocks} is poison: {len(workers)} workers died one "
-                    f"after the other while evaluating it ({', '.join(workers)}), the last while "
-                    "running nothing else. Check its rows, the code that produces them, and how "
-                    "much memory they need"
-                )
-                return Stop("poison-block", blocks, workers, reason)
-            shard.is_in_doubt = True
-        shard.killed_worker = ""
+    def _split(self, number: int, now_s: float) -> None:
+        """Replace a shard with an isolated shard for each of its blocks."""
+        shard = self._open.pop(number)
+        self._held_since_s = now_s
+        # The new shards inherit `n_attempts`, so that their attempts are not numbered from 0.
+        # Dask automatically retries attempt 0, and these retries must stay under our control.
+        for block in shard.blocks:
+            self._open[next(self._numbers)] = replace(
+                shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
+            )
+
+    def _must_take_turns(self, shard: _Shard) -> bool:
+        """Whether another suspected block is running, and it is unclear which one kills workers."""
+        running = [other for other in self._open.values() if other.is_isolated and other.live]
+        return bool(running) and any(each.is_in_doubt for each in (shard, *running))
+
+    def _is_close_to_verdict(self, shard: _Shard) -> bool:
+        """Whether a shard lacks only the conclusive deaths to be declared poison."""
+        if not shard.is_isolated:
+            return False
+        n_deaths = self._deaths.count_successive(shard.blocks[0])
+        return n_deaths + self._min_conclusive_deaths >= self._min_deaths
+
+    def _weigh_last_death(self, shard: _Shard) -> None:
+        """Decide whether the death that ended an isolated attempt was conclusive."""
+        if shard.has_killed and shard.calm_start_s is not None:
+            if self._deaths.is_only_suspect(shard.blocks[0], since_s=shard.calm_start_s):
+                shard.n_conclusive_deaths += 1
+            else:
+                shard.is_in_doubt = True
+        shard.has_killed = False
+        shard.calm_start_s = None
+
+    def _check_poison(self, shard: _Shard) -> Stop | None:
+        """Return a `Stop` if there is enough evidence that the shard's block kills workers."""
+        block = shard.blocks[0]
+        if shard.n_conclusive_deaths < self._min_conclusive_deaths:
+            return None
+        if self._deaths.count_successive(block) < self._min_deaths:
+            return None
+        workers = tuple(death.worker for death in self._deaths.list_on(block))
+        reason = (
+            f"block {block} of {len(self._weights)} is poison: {len(workers)} workers died one "
+            f"after the other while evaluating it ({', '.join(workers)}), even when they ran "
+            "nothing else, and the deaths stopped while it was held back. Check its rows, the code "
+            "that produces them, and how much memory they need"
+        )
+        return Stop("poison-block", shard.blocks, workers, reason)
+
+    def _check_retries(self, shard: _Shard) -> Stop | None:
+        """Return a `Stop` if the shard is out of retries."""
+        blocks = shard.blocks
+        n_blocks = len(self._weights)
         if shard.n_failed <= self._policy.retries:
             return None
         reason = (

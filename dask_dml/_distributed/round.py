@@ -120,7 +120,11 @@ class ClusterRound(Generic[A]):
         executor = self._executor
         bandwidth = executor.workers.bandwidth if executor.is_resident else math.inf
         return RoundRecovery(
-            executor.policy, executor.block_nbytes, bandwidth, self._query.is_collective
+            executor.policy,
+            executor.block_nbytes,
+            bandwidth,
+            is_collective=self._query.is_collective,
+            is_computed_before=self._serial > 0,
         )
 
     def run(

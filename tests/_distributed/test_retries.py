@@ -10,6 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.retries import (
+    CALM_S,
+    MAX_HOLD_S,
     REST_S,
     SETTLE_S,
     Attempt,
@@ -336,7 +338,7 @@ def test_simultaneous_deaths_count_once():
     (key,) = [k for k, a in cluster.recovery.live.items() if a.blocks == (0,)]
     cluster.kill(cluster.recovery.live[key].worker)
     cluster.join("e")
-    found += cluster.pass_time(3 * REST_S)
+    found += cluster.pass_time(CALM_S + REST_S)
     assert not [a for a in found if a.kind == "poison-block"]
     assert any(a.blocks == (0,) for a in cluster.recovery.live.values())
 
@@ -359,6 +361,17 @@ def test_workers_that_die_at_once_make_no_poison():
         for key in list(cluster.recovery.live):
             cluster.finish(key)
     assert cluster.recovery.is_complete
+
+
+def test_a_suspected_block_is_retried_even_if_the_cluster_is_never_calm():
+    cluster = Cluster([("a", (0,))], workers=["a", "b"])
+    dies_of(0, cluster, ["c", "d"])
+    assert not cluster.recovery.live
+    for number in range(round(MAX_HOLD_S)):
+        cluster.join(f"spot{number}")
+        cluster.kill(f"spot{number}")
+        cluster.pass_time(1.0)
+    assert [attempt.blocks for attempt in cluster.recovery.live.values()] == [(0,)]
 
 
 def test_two_poison_blocks_are_both_found():
@@ -385,7 +398,7 @@ def test_an_innocent_block_beside_the_poison_is_not_blamed_in_its_place():
         cluster.move(dict.fromkeys(keys, worker))
         cluster.kill(worker, keys)
         cluster.join(f"after-{worker}")
-        cluster.pass_time(4.0)
+        cluster.pass_time(CALM_S + REST_S)
     (alone,) = [k for k, a in cluster.recovery.live.items() if a.blocks == (0,)]
     at = cluster.recovery.live[alone].worker
     cluster.move({(1, 0): at})
@@ -397,7 +410,7 @@ def test_a_death_counts_if_it_is_reported_after_the_failure():
     cluster = Cluster([("a", (0,)), ("b", (1,))], workers=["a", "b"])
     found = []
     for number in range(3):
-        for _ in range(60):
+        for _ in range(round(2 * CALM_S / TICK_S)):
             keys = [k for k, a in cluster.recovery.live.items() if a.blocks == (0,)]
             if keys:
                 break

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 
 import pytest
 from support.simulation import Noise, simulate, watch_fleet
-from support.simulation.schedule import KINDS, PARTITIONS, Fault, Schedule
+from support.simulation.schedule import KINDS, PARTITIONS, Fault, Schedule, draw_wave
 
 from dask_dml._distributed.faults.policy import FaultPolicy
 
@@ -30,20 +31,6 @@ def failures_of(fits):
         for fit in fits
         if not (fit.ended and fit.same_bits)
     ]
-
-
-def check_many(fits):
-    """Check that fits ended with the undisturbed bits, but for kills that look like poison.
-
-    If three kills in a row hit whichever worker has the same block, and the last one has nothing
-    else, then the block is poison by definition (see `FaultPolicy.poison_deaths`): any rule that
-    waits for a fourth death would cost a fit with real poison another worker.
-    """
-    bad = [fit for fit in fits if not (fit.ended and fit.same_bits)]
-    poisoned = [fit for fit in bad if fit.reason == "poison"]
-    assert failures_of(fit for fit in bad if fit not in poisoned) == []
-    assert all(kinds_of(fit)["worker-lost"] >= 3 for fit in poisoned), failures_of(poisoned)
-    assert len(poisoned) <= 1, failures_of(poisoned)
 
 
 def test_a_fit_without_faults_takes_as_long_as_its_work_and_has_no_events():
@@ -119,6 +106,49 @@ def test_a_poison_block_is_named_and_no_other():
         assert not fit.same_bits
 
 
+@pytest.mark.parametrize("poison_round", [0, 6])
+@pytest.mark.parametrize(("n_workers", "n_blocks"), [(1, 1), (1, 6), (3, 1), (3, 20)])
+def test_a_poison_block_is_named_within_a_minute(n_workers, n_blocks, poison_round):
+    for seed in range(5):
+        block = seed % n_blocks
+        fit = simulate(
+            schedule(n_workers=n_workers, seed=seed),
+            n_blocks=n_blocks,
+            poison={block},
+            poison_round=poison_round,
+        )
+        assert fit.poison == [block]
+        first_death = next(event for event in fit.events if event.kind == "worker-lost")
+        assert fit.virtual_s - first_death.time_s < 60.0
+
+
+@pytest.mark.parametrize("poison_round", [0, 2])
+def test_a_fit_stops_soon_if_every_block_is_poison(poison_round):
+    fit = simulate(schedule(), n_blocks=64, poison=range(64), poison_round=poison_round)
+    assert fit.reason == "poison"
+    assert kinds_of(fit)["worker-lost"] < 32
+
+
+def fit_in_wave(seed, **arguments):
+    """Fit while a wave of kills begins in the first pass, or some rounds later."""
+    rng = random.Random(f"cluster {seed}")
+    wave = draw_wave(seed, n_workers=rng.randint(1, 4), start_s=rng.choice([0.1, 12.0]))
+    n_blocks = rng.choice([1, 4, 20])
+    noise = Noise(warm_up_s=rng.uniform(0.5, 5.0))
+    return simulate(wave, n_blocks=n_blocks, n_rounds=200 // n_blocks, noise=noise, **arguments)
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(15), pytest.param(range(15, 200), marks=pytest.mark.slow)], ids=str
+)
+def test_no_block_is_blamed_for_a_wave_of_kills(seeds):
+    assert failures_of(map(fit_in_wave, seeds)) == []
+
+
+def test_a_wave_of_kills_does_not_hide_a_poison_block():
+    assert [fit_in_wave(seed, poison={0}).poison for seed in range(15)] == [[0]] * 15
+
+
 @pytest.mark.slow
 def test_without_a_worker_the_fit_waits_as_long_as_the_policy_says():
     # Both machines are switched off, and no other takes over.
@@ -150,7 +180,7 @@ def test_fits_end_with_the_undisturbed_bits_under_a_thousand_schedules(first):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, 10_000, 2_500))
 def test_fits_end_with_the_undisturbed_bits_under_ten_thousand_schedules(first):
-    check_many(simulate(seed) for seed in range(first, first + 2_500))
+    assert failures_of(simulate(seed) for seed in range(first, first + 2_500)) == []
 
 
 @pytest.mark.sampled(1)

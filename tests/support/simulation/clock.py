@@ -64,6 +64,8 @@ class Noise:
         Median and sigma of the log-normal duration.
     work_sigma : float
         Sigma of the log-normal duration of a task.
+    warm_up_s : float
+        Time that a new process spends on imports and compilation in its first task.
     """
 
     heartbeat_sigma_s: float = 0.05
@@ -76,6 +78,7 @@ class Noise:
     freeze_s: float = 0.2
     freeze_sigma: float = 1.0
     work_sigma: float = 0.1
+    warm_up_s: float = 0.0
 
     def hold_share(self, least_s: float, most_s: float) -> float:
         """Share of the holds that last between two limits."""

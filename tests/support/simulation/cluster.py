@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 from distributed.scheduler import heartbeat_interval
@@ -62,7 +62,6 @@ class SimulatedCluster:
         policy: FaultPolicy,
         n_workers: int,
         listener: Listener,
-        poison: Collection[int] = (),
     ) -> None:
         self.clock = clock
         self.network = Network(clock, rng, noise)
@@ -78,7 +77,7 @@ class SimulatedCluster:
         self.n_falsely_evicted = 0
         self.rng = rng
         self.noise = noise
-        self.poison = frozenset(poison)
+        self.poison: frozenset[int] = frozenset()
         self._policy = policy
         self._listener = listener
         self._paused: set[str] = set()

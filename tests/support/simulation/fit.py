@@ -106,7 +106,6 @@ class _Client:
         noise: Noise,
         n_workers: int,
         work: _Work,
-        poison: Collection[int],
     ) -> None:
         self.events: list[FaultEvent] = []
         self.recoveries: list[Recovery] = []
@@ -118,7 +117,7 @@ class _Client:
         self._n_round = 0
         self._recovery = RoundRecovery(policy, [])
         self._compute: Callable[[Process, Task], Any]
-        self.cluster = SimulatedCluster(clock, rng, noise, policy, n_workers, self._hear, poison)
+        self.cluster = SimulatedCluster(clock, rng, noise, policy, n_workers, self._hear)
         # Results and failures that have arrived: (task's key, result or None).
         self._answers: list[tuple[TaskKey, Any]] = []
         self.cluster.finished = lambda task: self.cluster.fetch(
@@ -142,7 +141,9 @@ class _Client:
         """Compute all blocks, and return the nodes of their sum."""
         self._look()
         self._n_round += 1
-        self._recovery = RoundRecovery(self._policy, [1.0] * self._work.n_blocks)
+        self._recovery = RoundRecovery(
+            self._policy, [1.0] * self._work.n_blocks, is_computed_before=self._n_round > 1
+        )
         shards = [shard for shard in self._cut() if shard[1]]
         self._carry_out(self._recovery.start(shards, self._clock.now_s))
         nodes: list[Any] = []
@@ -278,11 +279,12 @@ def simulate(
     *,
     noise: Noise | None = None,
     poison: Collection[int] = (),
+    poison_round: int = 0,
 ) -> SimulatedFit:
     """Fit on a simulated cluster while a schedule of faults runs.
 
     A seed draws a schedule that is as long as the fit, for `n_workers` workers. Blocks in `poison`
-    kill the process that computes them. Equal arguments give equal results.
+    kill the process that computes them, from `poison_round` on. Equal arguments give equal results.
     """
     policy = policy or FaultPolicy()
     if isinstance(schedule, int):
@@ -291,13 +293,15 @@ def simulate(
     rng = random.Random(schedule.seed)
     clock = VirtualClock()
     work = _Work(schedule.seed, n_blocks)
-    client = _Client(policy, clock, rng, noise or Noise(), schedule.n_workers, work, poison)
+    client = _Client(policy, clock, rng, noise or Noise(), schedule.n_workers, work)
     for fault in schedule.faults:
         clock.after(START_S + fault.at_s, client.strike, fault)
     point, reason = work.start, "done"
     clock.play(START_S)
     try:
-        for _ in range(n_rounds):
+        for number in range(n_rounds):
+            if number == poison_round:
+                client.cluster.poison = frozenset(poison)
             point = work.step(point, client.evaluate(point))
     except _StopError as stopped:
         reason = str(stopped)

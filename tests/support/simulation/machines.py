@@ -137,6 +137,8 @@ class Process:
     def _begin(self) -> None:
         blocks = self._queue[0].blocks
         work_s = BLOCK_S * len(blocks) + REMADE_S * len(set(blocks) - self.blocks)
+        if not self.blocks:
+            work_s += self._cluster.noise.warm_up_s
         sigma = self._cluster.noise.work_sigma
         self._left_s = work_s * self._cluster.rng.lognormvariate(0.0, sigma)
         self._since_s = self._clock.now_s

@@ -84,6 +84,17 @@ def draw_schedule(seed: int, n_workers: int, length_s: float) -> Schedule:
     return Schedule(seed, n_workers, _with_joiners(rng, drawn, n_workers, length_s))
 
 
+def draw_wave(seed: int, n_workers: int, start_s: float) -> Schedule:
+    """Draw a wave of 6 to 10 kills that are 1 to 5 s apart."""
+    rng = random.Random(seed)
+    faults = []
+    at_s = start_s
+    for _ in range(rng.randint(6, 10)):
+        faults.append(Fault("kill", round(at_s, 3), 0.0, rng.randrange(n_workers)))
+        at_s += rng.uniform(1.0, 5.0)
+    return Schedule(seed, n_workers, tuple(faults))
+
+
 def _draw(rng: random.Random, kind: str, at_s: float, length_s: float, target: int) -> Fault:
     left_s = length_s - at_s
     if kind in ("kill", "retire", "join"):

@@ -1,0 +1,62 @@
+"""The record of worker deaths in one round, from which `RoundRecovery` infers their cause."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import pairwise
+
+# Worker deaths within this many seconds count as one when we decide whether a block is killing
+# workers, because Dask may have moved the block's task to a worker that was already dead.
+_SIMULTANEOUS_S = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class Death:
+    """The death of a worker, with the blocks that it may have been loading or evaluating."""
+
+    worker: str
+    time_s: float
+    blocks: frozenset[int]
+
+
+class DeathLog:
+    """Which workers have died during a round, and when their replacements joined."""
+
+    def __init__(self) -> None:
+        self.last_death_s = -math.inf
+        # The time since which no worker has died or joined. Joins count because we cannot see
+        # the deaths of workers that are still starting.
+        self.calm_since_s = -math.inf
+        self._deaths: dict[str, Death] = {}
+        self._joined_s: dict[str, float] = {}
+
+    def record_workers(self, workers: Iterable[str], now_s: float) -> None:
+        """Record which workers the cluster has now."""
+        for worker in workers:
+            if worker not in self._joined_s:
+                self._joined_s[worker] = now_s
+                self.calm_since_s = now_s
+
+    def record_death(self, worker: str, blocks: frozenset[int], now_s: float) -> None:
+        """Record a death. The monitor and each failed task may report the same one."""
+        if (reported := self._deaths.pop(worker, None)) is not None:
+            blocks |= reported.blocks
+        self._deaths[worker] = Death(worker, now_s, blocks)
+        self.last_death_s = now_s
+        self.calm_since_s = now_s
+
+    def list_on(self, block: int) -> list[Death]:
+        """Return the deaths that a block may have caused, in order."""
+        return [death for death in self._deaths.values() if block in death.blocks]
+
+    def count_successive(self, block: int) -> int:
+        """Count the deaths that a block may have caused. Simultaneous ones count once."""
+        times_s = [-math.inf, *(death.time_s for death in self.list_on(block))]
+        return sum(later - earlier > _SIMULTANEOUS_S for earlier, later in pairwise(times_s))
+
+    def is_only_suspect(self, block: int, since_s: float) -> bool:
+        """Whether every worker that has died since the given time was working on the block."""
+        recent = (death for death in self._deaths.values() if death.time_s >= since_s)
+        return all(block in death.blocks for death in recent)
