@@ -170,6 +170,11 @@ class RoundRecovery:
         return tuple(sorted(b for shard in self._open.values() for b in shard.blocks))
 
     @property
+    def has_isolated(self) -> bool:
+        """Whether any block is suspected of killing workers, and so needs an idle worker."""
+        return any(shard.is_isolated for shard in self._open.values())
+
+    @property
     def live(self) -> dict[AttemptKey, Attempt]:
         """Attempts that are running or queued."""
         return {a.key: a for shard in self._open.values() for a in shard.live.values()}

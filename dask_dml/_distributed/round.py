@@ -175,6 +175,9 @@ class ClusterRound(Generic[A]):
             self._execute(
                 self._recovery.plan_attempts(time.monotonic(), self._threads, unavailable, computed)
             )
+            if self._is_large and self._recovery.has_isolated:
+                # A worker does not count as idle until its results have been fetched.
+                self._fetch_separately()
             self._collect_results()
             self._record_deaths()
 
@@ -319,6 +322,11 @@ class ClusterRound(Generic[A]):
                 self._tasks[key] = self._start_fetch(tasks.futures)
         return stored
 
+    def _fetch_separately(self) -> None:
+        """Give up summing on the workers, and fetch the results that are waiting there."""
+        for stored in self._stop_adding():
+            self._tasks[stored] = self._start_fetch(self._tasks[stored].futures)
+
     def _handle_failure(self, key: AttemptKey) -> None:
         """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise."""
         failed = next(future for future in self._tasks[key].futures if future.status == "error")
@@ -326,8 +334,7 @@ class ClusterRound(Generic[A]):
         if not isinstance(error, KilledWorker | MemoryError):
             raise error
         if key == _SUM:
-            for stored in self._stop_adding():
-                self._tasks[stored] = self._start_fetch(self._tasks[stored].futures)
+            self._fetch_separately()
             return
         self._release([key])
         self._cause = error
