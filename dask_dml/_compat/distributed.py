@@ -234,6 +234,14 @@ def run_without_waiting(client: Client, function: Callable[..., Any]) -> None:
     loop.add_callback(client.run, function, on_error="ignore")
 
 
+def retry_key(client: Client, key: Hashable) -> None:
+    """Run a failed task again, together with its failed ancestors.
+
+    `Future.retry` raises a KeyError if the client holds no future of such an ancestor.
+    """
+    in_loop(client, call_scheduler(client, "retry", keys=[key])).result()
+
+
 def cancel_keys(client: Client, keys: Iterable[Any]) -> None:
     """Cancel tasks that a client has submitted, even if their futures are lost."""
     client.cancel([Future(key, client) for key in keys])

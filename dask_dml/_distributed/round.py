@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from distributed import Future, KilledWorker
 
-from dask_dml._compat.distributed import cancel_keys, gather_shielded, in_loop, is_connected
+from dask_dml._compat.distributed import (
+    cancel_keys,
+    gather_shielded,
+    in_loop,
+    is_connected,
+    retry_key,
+)
 from dask_dml._data.compute import Shortage
 from dask_dml._distributed.block_manager import TaskRecord
 from dask_dml._distributed.client import require_connection, wait_in_loop
@@ -32,7 +38,7 @@ from dask_dml._distributed.retries import (
 )
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
-from dask_dml._engine.query import Query, ShardResult, Summable, TreeSum, count_bytes
+from dask_dml._engine.query import ChainQuery, Query, ShardResult, Summable, TreeSum, count_bytes
 from dask_dml.errors import FitError
 
 if TYPE_CHECKING:
@@ -429,6 +435,7 @@ class ClusterRound(Generic[A]):
             if recomputed is None and attempt.kind == "work-duplicated":
                 self._recovery.withdraw(attempt)
                 return
+            self._revive_state()
             action = f"blocks {list_blocks(attempt.blocks)} given to {attempt.worker}"
             executor.log.report(
                 attempt.kind, attempt.worker, attempt.reason, action, len(recomputed or ())
@@ -447,6 +454,12 @@ class ClusterRound(Generic[A]):
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
         # the final tasks depend on them.
         del self._submitting[attempt.key]
+
+    def _revive_state(self) -> None:
+        """Have Dask compute a chain's lost state again, if it gave up because more workers died."""
+        state = self._query.state if isinstance(self._query, ChainQuery) else None
+        if isinstance(state, Future) and state.status == "error":
+            retry_key(self._executor.client, state.key)
 
     def _recompute_blocks(self, attempt: Attempt) -> set[int] | None:
         """Recompute a retry's blocks on its own worker if fetching them could stall it.
