@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -50,6 +50,14 @@ class DeathLog:
     def list_on(self, block: int) -> list[Death]:
         """Return the deaths that a block may have caused, in order."""
         return [death for death in self._deaths.values() if block in death.blocks]
+
+    def list_of(self, workers: Collection[str]) -> list[Death]:
+        """Return the deaths of the given workers, in order."""
+        return [death for death in self._deaths.values() if death.worker in workers]
+
+    def has_outlived(self, worker: str, death: Death) -> bool:
+        """Whether a worker was there at the time of a death, and is still alive."""
+        return worker not in self._deaths and self._joined_s[worker] <= death.time_s
 
     def count_successive(self, block: int) -> int:
         """Count the deaths that a block may have caused. Simultaneous ones count once."""

@@ -23,6 +23,9 @@ A block is declared poison once `FaultPolicy.poison_deaths` workers have died on
 the last of them conclusively. A block that has been computed before is probably innocent, so it
 takes two more deaths, and two conclusive ones.
 
+If workers die at their memory limit whatever the block, and so do their replacements, no block is
+blamed: the workers are too small.
+
 In some queries, such as peer-to-peer training, all shards must run together, so blocks cannot be
 isolated. Only the retry limit applies to those queries.
 
@@ -37,10 +40,11 @@ import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import count
+from itertools import combinations, count
 
 from dask_dml._distributed.deaths import DeathLog
 from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._utils.worker_memory import MIN_WORKER_BYTES, explain_small_workers
 
 # Speculative copies of straggling tasks start once this fraction of a round's data is done.
 _QUORUM = 0.75
@@ -59,6 +63,9 @@ SETTLE_S = 0.1
 # After this many workers have died on the same group of blocks, each block is retried separately to
 # find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
+# Workers may be too small once this many replacements have died at their memory limit without a
+# result. The original workers do not count, since earlier work may have filled their memory.
+_FUTILE_REPLACEMENTS = 2
 
 # Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
 AttemptKey = tuple[int, int]
@@ -90,11 +97,11 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The decision to stop the fit, because a block keeps killing workers or is out of retries."""
+    """The decision to stop the fit, because further retries are futile."""
 
-    kind: str  # the `FaultEvent.kind` to report: "poison-block" or "retries-exhausted"
+    kind: str  # the `FaultEvent.kind` to report, such as "poison-block"
     blocks: tuple[int, ...]
-    workers: tuple[str, ...]  # the workers that the block killed, in order; empty if out of retries
+    workers: tuple[str, ...]  # the workers that died, in order; empty if out of retries
     reason: str
 
 
@@ -151,6 +158,8 @@ class RoundRecovery:
         self._numbers = count()
         self._finished: dict[str, list[Attempt]] = {}
         self._deaths = DeathLog()
+        self._original_workers: set[str] = set()
+        self._out_of_memory: Mapping[str, int] = {}
         # The evidence that it takes to declare a block poison.
         self._min_deaths = policy.poison_deaths + (2 if is_computed_before else 0)
         self._min_conclusive_deaths = 2 if is_computed_before else 1
@@ -185,6 +194,7 @@ class RoundRecovery:
         for worker, blocks in shards:
             number = next(self._numbers)
             self._open[number] = _Shard(blocks)
+            self._original_workers.add(worker)
             attempts.append(self._add_attempt(number, worker, now_s))
         return attempts
 
@@ -224,6 +234,10 @@ class RoundRecovery:
                 else:
                     shard.is_in_doubt = True
 
+    def record_out_of_memory(self, limits_bytes: Mapping[str, int]) -> None:
+        """Record all workers that have died at their memory limit so far, with that limit."""
+        self._out_of_memory = limits_bytes
+
     def withdraw(self, attempt: Attempt) -> None:
         """Forget an attempt that could not be submitted, without counting it as a retry."""
         shard = self._open[attempt.shard]
@@ -262,6 +276,8 @@ class RoundRecovery:
             self._held_since_s = now_s
         self._needs_calm = any(map(self._is_close_to_verdict, self._open.values()))
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
+        if self._are_workers_too_small(healthy):
+            return [self._blame_workers()]
         loads = _WorkerLoads(healthy or threads)
         for attempt in self.live.values():
             is_isolated = self._open[attempt.shard].is_isolated
@@ -380,7 +396,34 @@ class RoundRecovery:
             "nothing else, and the deaths stopped while it was held back. Check its rows, the code "
             "that produces them, and how much memory they need"
         )
+        if limit_bytes := self._out_of_memory.get(workers[-1]):
+            if not self._finished:  # No other block has fared better.
+                return self._blame_workers()
+            reason += f": the last worker died at its memory limit of {limit_bytes / 1e6:.0f} MB"
         return Stop("poison-block", shard.blocks, workers, reason)
+
+    def _are_workers_too_small(self, healthy: Collection[str]) -> bool:
+        """Whether workers and their replacements die at their memory limit whatever the block."""
+        deaths = self._deaths.list_of(self._out_of_memory)
+        replacements = [death for death in deaths if death.worker not in self._original_workers]
+        futile = [death for death in replacements if death.worker not in self._finished]
+        if len(futile) < _FUTILE_REPLACEMENTS or len(deaths) < self._policy.poison_deaths:
+            return False
+        if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
+            return False  # That worker may be large enough to finish the round.
+        if 2 * len(self.missing) <= len(self._weights):
+            return False  # Most blocks do fit.
+        suspects = [death.blocks for death in futile if death.blocks]
+        blocks_differ = any(one.isdisjoint(other) for one, other in combinations(suspects, 2))
+        # We cannot tell which block a task of the user's graph loads. Workers below the
+        # recommended size do not get the benefit of that doubt.
+        are_tiny = all(self._out_of_memory[death.worker] < MIN_WORKER_BYTES for death in futile)
+        return blocks_differ or are_tiny
+
+    def _blame_workers(self) -> Stop:
+        workers = tuple(death.worker for death in self._deaths.list_of(self._out_of_memory))
+        reason = explain_small_workers([self._out_of_memory[worker] for worker in workers])
+        return Stop("workers-too-small", self.missing, workers, reason)
 
     def _check_retries(self, shard: _Shard) -> Stop | None:
         """Return a `Stop` if the shard is out of retries."""

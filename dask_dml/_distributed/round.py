@@ -147,8 +147,8 @@ class ClusterRound(Generic[A]):
         this way are then submitted as tasks. ``is_repeated`` says that the blocks have seen this
         kind of query before, so that its `Query.delta` should be enough.
 
-        Raises `FitError` if a block keeps killing its workers or runs out of retries, or if the
-        cluster has no workers for too long.
+        Raises `FitError` if a block keeps killing its workers or runs out of retries, if the
+        workers are too small, or if the cluster has no workers for too long.
         """
         executor, started_s = self._executor, time.monotonic()
         require_connection(executor.client)
@@ -363,6 +363,7 @@ class ClusterRound(Generic[A]):
                 running = self._get_attempts_by_keys(report.processing[: report.threads])
                 called = [key for key, at in self._rpc_workers.items() if at == worker]
                 self._recovery.record_death(worker, [*running, *called], time.monotonic())
+        self._recovery.record_out_of_memory(self._executor.monitor.out_of_memory)
 
     def _check_workers(self) -> None:
         """Periodically refresh the list of workers and the location of each running attempt."""

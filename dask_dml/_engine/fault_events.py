@@ -36,6 +36,7 @@ KINDS = {
     "blocks-placed": "blocks were moved: a worker is slow, unresponsive or differs in thread count",
     "poison-block": "several workers died while computing the same block: the fit was stopped",
     "retries-exhausted": "blocks failed more often than `FaultPolicy.retries`: the fit was stopped",
+    "workers-too-small": "workers ran out of memory whatever the block: the fit was stopped",
     "workers-awaited": "the cluster has no workers, and the fit is waiting for some",
     "workers-paused": "all workers are paused because their memory is full, and the fit is waiting",
     "owner-awaited": "a party has no workers, and the fit is waiting for some",

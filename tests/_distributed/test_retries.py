@@ -472,6 +472,51 @@ def test_splitting_a_shard_does_not_renew_its_retries():
     assert n_failed[0] == 4
 
 
+# -- deaths at the memory limit -----------------------------------------------------------------
+
+
+def run_out_of_memory(cluster, is_fatal, limit_bytes):
+    """Let each worker finish a task or die of it every 3 s; return the `Stop` within a minute."""
+    limits_bytes = {}
+    for _ in range(20):
+        for action in cluster.pass_time(3.0):
+            if isinstance(action, Stop):
+                return action
+        for worker in sorted(cluster.threads):
+            keys = cluster.on(worker)
+            if keys and is_fatal(cluster.recovery.live[keys[0]]):
+                limits_bytes[worker] = limit_bytes
+                cluster.kill(worker, keys[:1])
+                cluster.recovery.record_out_of_memory(limits_bytes)
+                cluster.join(f"{worker}+")
+                cluster.move(dict.fromkeys(keys[1:], f"{worker}+"))
+            elif keys:
+                cluster.finish(keys[0])
+    return None
+
+
+@pytest.mark.parametrize("placed", ["a", "aaaa", "aabbcc"])
+@pytest.mark.parametrize(("limit_bytes", "advice"), [(330e6, "1000 MB"), (4e9, "8000 MB")])
+def test_workers_that_die_at_their_limit_on_any_block_are_too_small(placed, limit_bytes, advice):
+    cluster = Cluster([(worker, (block,)) for block, worker in enumerate(placed)])
+    stop = run_out_of_memory(cluster, lambda attempt: True, limit_bytes)
+    assert stop.kind == "workers-too-small"
+    assert f"memory_limit='{advice}'" in stop.reason
+
+
+@pytest.mark.parametrize("limit_bytes", [330e6, 4e9])
+def test_the_only_block_that_exhausts_the_memory_is_named(limit_bytes):
+    stop = run_out_of_memory(three_workers(), lambda attempt: 2 in attempt.blocks, limit_bytes)
+    assert (stop.kind, stop.blocks) == ("poison-block", (2,))
+    assert "died at its memory limit" in stop.reason
+
+
+def test_workers_whose_replacements_have_enough_memory_are_not_too_small():
+    cluster = three_workers()
+    assert run_out_of_memory(cluster, lambda attempt: "+" not in attempt.worker, 330e6) is None
+    assert cluster.recovery.is_complete
+
+
 # -- any order of all of it ---------------------------------------------------------------------
 
 
