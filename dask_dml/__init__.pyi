@@ -33,10 +33,10 @@ from ._data.dataset import Dataset as Dataset
 from ._data.io.write_dataset import write_dataset as write_dataset
 from ._data.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._data.parties.join import JoinedRows as JoinedRows
-from ._distributed.faults.policy import FaultPolicy as FaultPolicy
 from ._engine.checkpoint import Checkpoint as Checkpoint
 from ._export.files import export as export
 from ._monitoring.progress_bar import ProgressBar as ProgressBar
+from ._supervision.policy import FaultPolicy as FaultPolicy
 from ._utils.version import __version__ as __version__
 from .inspection._drift import compare as compare
 from .inspection._profile import profile as profile

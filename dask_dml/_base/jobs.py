@@ -42,14 +42,7 @@ from dask_dml._compat.distributed import (
     reconnecting_for,
     runs_its_workers,
 )
-from dask_dml._data.compute import cluster_client, using_cluster
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._distributed.client import (
-    SCHEDULER_ERRORS,
-    current_client,
-    import_on_scheduler,
-    is_in_task,
-)
 from dask_dml._distributed.driver import (
     CANCELLED,
     FINISHED,
@@ -63,13 +56,22 @@ from dask_dml._distributed.driver import (
     current_driver,
     unpickle_error,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.job_board import NAME, JobBoard, JobSettings
 from dask_dml._distributed.job_pickle import PickledCall, Result, pickle_call, unpickle_result
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
-from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._supervision.claim import claim_cluster
+from dask_dml._supervision.client import (
+    SCHEDULER_ERRORS,
+    cluster_client,
+    current_client,
+    import_on_scheduler,
+    is_in_task,
+)
+from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import Settings, read_setting, resolve_path
 from dask_dml._utils.paths import is_url
 from dask_dml._utils.version import __version__

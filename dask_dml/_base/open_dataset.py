@@ -161,8 +161,8 @@ def open_dataset(
     if owners is None:
         owners = default_party_names(store, storage_options)
     else:
-        from dask_dml._distributed.client import current_client
         from dask_dml._distributed.party_workers import pinned_site
+        from dask_dml._supervision.client import current_client
 
         check_party_names(owners, len(store))
         site = pinned_site(owners, current_client())

@@ -13,13 +13,12 @@ from distributed import Client, secede
 
 from dask_dml._asynchronous.topology import TrainingPlan, check_groups
 from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
-from dask_dml._data.compute import require_synchronous
-from dask_dml._distributed.client import current_client, is_in_task
-from dask_dml._distributed.faults.policy import FaultPolicy, annotations_of
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._engine.query import Executor
+from dask_dml._supervision.client import current_client, is_in_task, require_synchronous
+from dask_dml._supervision.policy import FaultPolicy, annotations_of
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.paths import refuse_url
 from dask_dml.errors import IncompatibleError

@@ -33,9 +33,9 @@ from dask_dml._cli.common import (
 from dask_dml._compat.distributed import fetch_workers, get_versions, is_connected
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
-from dask_dml._distributed.client import SCHEDULER_ERRORS, current_client
 from dask_dml._distributed.link import measure_link
-from dask_dml._engine.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
+from dask_dml._supervision.fault_events import TOPIC, FaultEvent
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.chaos import KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression

@@ -44,8 +44,8 @@ from dask_dml._data.io.read_frame import are_table_files, open_for_model, read_f
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
 from dask_dml._data.zarr.archive import check_model_free
-from dask_dml._distributed.client import current_client
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._supervision.client import current_client
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps, walk_steps

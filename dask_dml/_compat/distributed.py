@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
+import pickle
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
 from contextlib import contextmanager
+from functools import partial
+from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
 
 import dask
@@ -23,6 +27,8 @@ from distributed.scheduler import WorkerState
 from distributed.utils import LoopRunner, get_ip
 from distributed.versions import get_versions
 from tornado.ioloop import PeriodicCallback
+
+from dask_dml._utils.functions import CallOnLoad
 
 __all__ = [
     "LoopRunner",
@@ -44,6 +50,7 @@ __all__ = [
     "get_ip",
     "get_versions",
     "in_loop",
+    "install_scheduler_plugin",
     "is_connected",
     "is_loop_closed",
     "is_reconnecting",
@@ -240,6 +247,13 @@ def retry_key(client: Client, key: Hashable) -> None:
     `Future.retry` raises a KeyError if the client holds no future of such an ancestor.
     """
     in_loop(client, call_scheduler(client, "retry", keys=[key])).result()
+
+
+def install_scheduler_plugin(client: Client, module: str, class_name: str) -> None:
+    """Have the scheduler import and create a plugin, unless it already has one of that name."""
+    plugin = CallOnLoad(operator.call, CallOnLoad(resolve_name, f"{module}:{class_name}"))
+    request = partial(call_scheduler, client, "register_scheduler_plugin")
+    client.sync(request, plugin=pickle.dumps(plugin), idempotent=True)
 
 
 def cancel_keys(client: Client, keys: Iterable[Any]) -> None:

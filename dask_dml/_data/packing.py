@@ -19,6 +19,8 @@ from dask.core import flatten
 from dask.optimization import cull
 from dask.task_spec import List, Task, TaskRef
 
+from dask_dml._utils.functions import CallOnLoad
+
 C = TypeVar("C")
 
 _PACKAGE = __name__.partition(".")[0].encode()
@@ -35,23 +37,13 @@ FIRST_IMPORTED = (
 )
 
 
-class _Call:
-    """An object that unpickles to the result of calling ``function(*arguments)``."""
-
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        return self._call
-
-
 def packed_function(function: Callable[..., Any]) -> bytes:
     """Pickle a function of this package so that unpickling it first imports `FIRST_IMPORTED`.
 
     The fixed import order makes it safe for several threads to unpickle at the same time.
     """
-    modules = [_Call(import_module, name) for name in FIRST_IMPORTED]
-    return pickle.dumps(_Call(operator.getitem, [*modules, function], -1))
+    modules = [CallOnLoad(import_module, name) for name in FIRST_IMPORTED]
+    return pickle.dumps(CallOnLoad(operator.getitem, [*modules, function], -1))
 
 
 class _Packer(cloudpickle.Pickler):

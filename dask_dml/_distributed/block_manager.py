@@ -41,7 +41,6 @@ from dask_dml._data.block_source import (
     read_ahead,
     slice_rows,
 )
-from dask_dml._distributed.client import wait_for_futures
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.query import (
@@ -54,6 +53,7 @@ from dask_dml._engine.query import (
     open_block,
 )
 from dask_dml._engine.residency import choose_resident, group_reads
+from dask_dml._supervision.client import wait_for_futures
 from dask_dml.errors import ClusterError
 
 if TYPE_CHECKING:

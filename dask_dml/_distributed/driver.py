@@ -41,8 +41,8 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._distributed.job_pickle import ReceivedCall, ignore_event
 from dask_dml._engine.checkpoint import StaleReplica
-from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.version import __version__
 from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import ClusterError

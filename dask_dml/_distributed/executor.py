@@ -21,8 +21,6 @@ from dask_dml._compat.distributed import address_of, fetch_removal, get_ip, shor
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
 from dask_dml._distributed.driver import current_driver
-from dask_dml._distributed.faults.monitor_client import FaultLog, MonitorClient
-from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.link import Link, measure_link
 from dask_dml._distributed.load_balancer import (
     MAX_SHARDS,
@@ -38,8 +36,7 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import Shard, TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
-from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
-from dask_dml._engine.fault_events import FaultEvent
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.query import (
     Block,
     ChainQuery,
@@ -53,6 +50,10 @@ from dask_dml._engine.query import (
     count_bytes,
     list_needed_blocks,
 )
+from dask_dml._supervision.claim import claim_cluster
+from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._supervision.monitor_client import FaultLog, MonitorClient
+from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, DaskDMLError
 

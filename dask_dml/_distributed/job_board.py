@@ -34,9 +34,9 @@ from dask_dml._distributed.driver import (
     pickle_error,
     start_driver,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, WorkerPackageError
 

@@ -33,11 +33,11 @@ from dask_dml._data.block_source import (
     slice_block,
 )
 from dask_dml._data.chunking import MIN_PARTS
-from dask_dml._data.compute import WORKER_WAIT_S
-from dask_dml._distributed.client import current_client, is_in_task, wait_for_futures
-from dask_dml._distributed.faults.policy import Restriction, annotations_of
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._supervision.client import current_client, is_in_task, wait_for_futures
+from dask_dml._supervision.policy import Restriction, annotations_of
+from dask_dml._supervision.shortage import WORKER_WAIT_S
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.resources import free_memory_bytes
 from dask_dml.errors import IncompatibleError

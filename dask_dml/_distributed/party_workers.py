@@ -13,14 +13,15 @@ import dask
 import dask.array as da
 from distributed import Client, Scheduler, SchedulerPlugin
 
-from dask_dml._data.compute import WORKER_WAIT_S
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.packing import packed_function
 from dask_dml._data.parties.federated_dataset import party_worker_addresses
 from dask_dml._data.parties.join import PartyReader
 from dask_dml._data.zarr.locations import is_process_local, resolve_location
-from dask_dml._distributed.client import SCHEDULER_ERRORS
-from dask_dml._distributed.worker_registry import WorkerRegistry, claim_cluster
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._supervision.claim import claim_cluster
+from dask_dml._supervision.client import SCHEDULER_ERRORS
+from dask_dml._supervision.shortage import WORKER_WAIT_S
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import DaskDMLError, StoreError
 

@@ -43,7 +43,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations, count
 
 from dask_dml._distributed.deaths import DeathLog
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._utils.worker_memory import MIN_WORKER_BYTES, explain_small_workers
 
 # Speculative copies of straggling tasks start once this fraction of a round's data is done.

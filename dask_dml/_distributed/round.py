@@ -26,9 +26,7 @@ from dask_dml._compat.distributed import (
     is_connected,
     retry_key,
 )
-from dask_dml._data.compute import Shortage
 from dask_dml._distributed.block_manager import TaskRecord
-from dask_dml._distributed.client import require_connection, wait_in_loop
 from dask_dml._distributed.retries import (
     Action,
     Attempt,
@@ -39,6 +37,8 @@ from dask_dml._distributed.retries import (
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
 from dask_dml._engine.query import ChainQuery, Query, ShardResult, Summable, TreeSum, count_bytes
+from dask_dml._supervision.client import require_connection, wait_in_loop
+from dask_dml._supervision.shortage import Shortage
 from dask_dml.errors import FitError
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from dask.delayed import Delayed
 from distributed import Client, Future, futures_of
 
 from dask_dml._data.packing import pack_call, packed_tasks
-from dask_dml._distributed.faults.policy import Restriction
+from dask_dml._supervision.policy import Restriction
 
 T = TypeVar("T")
 

@@ -23,7 +23,6 @@ from distributed import Future, get_worker
 
 from dask_dml._data.block_source import RawBlock, read_ahead
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask, TaskRecord
-from dask_dml._distributed.client import wait_for_futures
 from dask_dml._engine.query import (
     Node,
     Phases,
@@ -35,6 +34,7 @@ from dask_dml._engine.query import (
     cut_block,
     values_of,
 )
+from dask_dml._supervision.client import wait_for_futures
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 

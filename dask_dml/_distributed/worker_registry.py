@@ -1,44 +1,35 @@
-"""Tracks which workers a job may use, and keeps the cluster from scaling down during the job."""
+"""Tracks which workers a job may use."""
 
 from __future__ import annotations
 
-import functools
-import logging
 import math
 import statistics
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent import futures
-from contextlib import contextmanager
 from typing import Any
 
 import dask
 from dask.utils import parse_bytes
-from distributed import Client, Future, SchedulerPlugin
+from distributed import Client
 
 from dask_dml._compat.distributed import (
     address_of,
     fetch_workers,
     in_loop,
-    keep_planned_workers,
 )
-from dask_dml._data.compute import (
-    KEEPALIVE_PREFIX,
+from dask_dml._data.parties.federated_dataset import party_worker_addresses
+from dask_dml._distributed.faults.worker_plugins import importer
+from dask_dml._supervision.client import require_synchronous
+from dask_dml._supervision.policy import Restriction
+from dask_dml._supervision.shortage import (
     WORKER_WAIT_S,
     Shortage,
     detect_shortage,
-    require_synchronous,
-    submit_keepalive,
     wait_for_workers,
 )
-from dask_dml._data.parties.federated_dataset import party_worker_addresses
-from dask_dml._distributed.client import SCHEDULER_ERRORS
-from dask_dml._distributed.faults.policy import Restriction
-from dask_dml._distributed.faults.worker_plugins import importer
 from dask_dml._utils.version import __version__
 from dask_dml.errors import NoWorkersError, WorkerPackageError
-
-logger = logging.getLogger(__name__)
 
 # Statuses of workers that may be given work. A worker paused for memory is expected to resume.
 _USABLE_STATUSES = ("init", "running", "paused")
@@ -255,55 +246,3 @@ class WorkerRegistry:
 def _reported_version(check: futures.Future[str]) -> str:
     """Return the version that a worker reported, or "" if it has not replied yet."""
     return check.result() if check.done() else ""
-
-
-@contextmanager
-def claim_cluster(client: Client) -> Iterator[Future[Any]]:
-    """Keep a cluster from scaling down until the job ends or its client disconnects.
-
-    This submits and yields a keepalive task that no worker can run. The task makes the cluster look
-    busy, so an adaptive cluster requests a worker. While the task is pending, a scheduler plugin
-    stops adaptive clusters from closing workers. If the client owns the cluster, workers that were
-    closed anyway are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
-
-    Raises `ClusterError` if called from the event loop of an asynchronous client.
-    """
-    task = submit_keepalive(client)
-    try:
-        client.register_plugin(_keep_workers_class()(), name=task.key[0])
-    except SCHEDULER_ERRORS as error:
-        logger.info("an adaptive cluster may close workers during the fit: %r", error)
-    try:
-        with keep_planned_workers(client):
-            yield task
-    finally:
-        task.release()
-
-
-@functools.cache
-def _keep_workers_class() -> type[SchedulerPlugin]:
-    """Return the class of the scheduler plugin that prevents scaling down.
-
-    A class defined inside a function is pickled by value, so the scheduler does not need dask_dml.
-    """
-
-    class KeepWorkers(SchedulerPlugin):
-        """Stops adaptive clusters from closing workers, until the keepalive task is released.
-
-        The plugin is registered under the name of that task.
-        """
-
-        idempotent = True
-
-        async def start(self, scheduler: Any) -> None:
-            self.scheduler = scheduler
-
-        def valid_workers_downscaling(self, scheduler: Any, workers: list[Any]) -> list[Any]:
-            return []
-
-        def transition(self, key: Any, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
-            is_forgotten = finish == "forgotten" and type(key) is tuple
-            if is_forgotten and str(key[0]).startswith(KEEPALIVE_PREFIX):
-                self.scheduler.plugins.pop(key[0], None)
-
-    return KeepWorkers

@@ -34,9 +34,9 @@ from numpy.typing import NDArray
 from dask_dml._data.zarr.locations import check_options
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import Executor, RoundResult
 from dask_dml._engine.solver import Solver
+from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.paths import without_secrets

@@ -13,7 +13,6 @@ from operator import call
 from typing import TypeVar
 
 from dask_dml._data.block_source import Source, list_continuations, read_ahead
-from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import (
     Block,
     ChainQuery,
@@ -30,6 +29,7 @@ from dask_dml._engine.query import (
     open_block,
 )
 from dask_dml._engine.residency import choose_resident, group_reads
+from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 
 logger = logging.getLogger(__name__)

@@ -21,8 +21,8 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from dask_dml._data.block_source import RawBlock, RowRange, Source, slice_block
 from dask_dml._engine.blas import blas_name, blas_uses
-from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._matrix.operations import ColumnBlocks, column_edges
+from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
-from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC
+from dask_dml._supervision.fault_events import STEPS_TOPIC, TOPIC
 from dask_dml._utils.version import __version__
 
 if TYPE_CHECKING:

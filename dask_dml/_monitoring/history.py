@@ -14,7 +14,9 @@ from numpy.typing import NDArray
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._engine.environment import describe_environment
-from dask_dml._engine.fault_events import (
+from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._engine.query import RoundResult
+from dask_dml._supervision.fault_events import (
     DISAGREE,
     DISAGREE_ADVICE,
     LOSSES,
@@ -22,8 +24,6 @@ from dask_dml._engine.fault_events import (
     TOO_LATE,
     FaultEvent,
 )
-from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._engine.query import RoundResult
 from dask_dml._utils.display import plain_json
 
 HISTORY_COLUMNS = {

@@ -24,7 +24,8 @@ _TICK_S = 1.0
 _STAGE_FORMAT = "{desc}: {elapsed}{postfix}"
 _ROUNDS_FORMAT = "{desc}: {percentage:3.0f}%|{bar:20}| {elapsed}{postfix}"
 _FIT_LOGGERS = [
-    logging.getLogger(f"dask_dml.{name}") for name in ("_engine", "_distributed", "_asynchronous")
+    logging.getLogger(f"dask_dml.{name}")
+    for name in ("_engine", "_distributed", "_asynchronous", "_supervision")
 ]
 _DASK = tuple(map(logging.getLogger, ("distributed.scheduler", "distributed.nanny")))
 # These Dask warnings about lost workers are suppressed, because the fit logs a shorter version.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -75,3 +75,13 @@ def _list_parts(value: Any, depth: int = 4) -> Iterator[bytes]:
         parts = [type(value), *vars(value).values()]
     for part in parts if depth else ():
         yield from _list_parts(part, depth - 1)
+
+
+class CallOnLoad:
+    """An object that unpickles to the result of calling ``function(*arguments)``."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        return self._call

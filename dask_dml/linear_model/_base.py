@@ -22,9 +22,9 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.fault_events import DISAGREE, DISAGREE_ADVICE
 from dask_dml._engine.query import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, DISAGREEING, INEXACT, STALLED, VANISHED
+from dask_dml._supervision.fault_events import DISAGREE, DISAGREE_ADVICE
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run, RunParameters, WeightedClasses

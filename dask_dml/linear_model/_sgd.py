@@ -21,9 +21,9 @@ from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.fault_events import TOO_FAR, FaultEvent
 from dask_dml._engine.local_sgd import DescentProgress, LocalDescent, find_max_full_steps
 from dask_dml._engine.solver import MAX_ITER
+from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, Run

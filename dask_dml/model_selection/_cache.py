@@ -23,16 +23,17 @@ from numpy.typing import NDArray
 from dask_dml._compat.distributed import run_without_waiting
 from dask_dml._compat.sklearn import get_scorer_settings, is_passthrough_scorer
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
-from dask_dml._data.compute import current_workers, run, using_cluster
+from dask_dml._data.compute import current_workers, run
 from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
-from dask_dml._distributed.client import worker_folder
 from dask_dml._distributed.driver import Replicas
 from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._supervision.client import worker_folder
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.serialization import from_bytes, to_bytes
 from dask_dml._utils.version import __version__

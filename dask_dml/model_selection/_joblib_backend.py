@@ -54,13 +54,13 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
-from dask_dml._data.compute import using_cluster
 from dask_dml._data.dask_frames import unchanged
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.packing import pack_call
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._distributed.client import is_in_task
 from dask_dml._distributed.driver import current_driver
+from dask_dml._supervision.client import is_in_task
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text

@@ -41,7 +41,6 @@ from dask_dml._data.columns.schema import (
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
-from dask_dml._data.compute import cluster_client
 from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
 from dask_dml._data.dask_arrays import known_lengths
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
@@ -52,6 +51,7 @@ from dask_dml._data.io.notation import get_decimals, get_notations
 from dask_dml._data.io.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._data.parse_warnings import warn_of_columns
 from dask_dml._monitoring.stages import track_call
+from dask_dml._supervision.client import cluster_client
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError
 

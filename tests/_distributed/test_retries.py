@@ -8,7 +8,6 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.retries import (
     CALM_S,
     MAX_HOLD_S,
@@ -18,6 +17,7 @@ from dask_dml._distributed.retries import (
     RoundRecovery,
     Stop,
 )
+from dask_dml._supervision.policy import FaultPolicy
 
 TICK_S = 0.1
 

@@ -20,9 +20,9 @@ from distributed.protocol.pickle import dumps
 from distributed.scheduler import heartbeat_interval
 
 from dask_dml._distributed.faults.detector import TICK_S
-from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import Helpers
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._utils.version import __version__
 
 SETTLE_S = 5.0

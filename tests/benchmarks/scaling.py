@@ -26,7 +26,6 @@ from figures import Figure, Part
 
 from dask_dml._data.block_source import WHOLE, ArraySource
 from dask_dml._distributed import executor as execution
-from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.link import Link
 from dask_dml._distributed.rpc import (
     BlockKeys,
@@ -36,6 +35,7 @@ from dask_dml._distributed.rpc import (
     merge_rpc_results,
 )
 from dask_dml._loss.losses import LogisticLoss
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.request import Request
 

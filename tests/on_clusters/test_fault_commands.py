@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import dask_dml as dml
 from dask_dml._cli import main
-from dask_dml._engine.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.fault_events import TOPIC, FaultEvent
 
 DEADLINE_S = 60.0
 

@@ -19,8 +19,8 @@ from support.clusters import workers_of
 
 import dask_dml as dml
 from dask_dml._data.packing import FIRST_IMPORTED
-from dask_dml._engine.fault_events import TOPIC
 from dask_dml._engine.loop import RoundEnded
+from dask_dml._supervision.fault_events import TOPIC
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from distributed import Client, Event, KilledWorker, LocalCluster
 from support.clusters import workers_of
 from support.metadata import StandInMetadata
 
-from dask_dml._distributed.faults.monitor_client import FaultMonitorWarning, MonitorClient
-from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
-from dask_dml._engine.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.monitor_client import FaultMonitorWarning, MonitorClient
+from dask_dml._supervision.policy import FaultPolicy
 from dask_dml.errors import ClusterError
 
 N_WORKERS = 2
@@ -489,7 +489,7 @@ def test_a_scheduler_that_refuses_plugins_gives_a_warning_that_says_what_is_lost
 
 
 def test_a_scheduler_of_another_version_is_named(chief, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.faults.monitor_client.__version__", "0.0.0")
+    monkeypatch.setattr("dask_dml._supervision.monitor_client.__version__", "0.0.0")
     with pytest.warns(FaultMonitorWarning, match="run old comes from 0.0.0"):
         monitor = MonitorClient(chief, FaultPolicy(), "old")
     assert_not_watching(monitor)

@@ -13,7 +13,7 @@ from support.clusters import start_cluster
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._distributed.faults.monitor_client import FaultMonitorWarning
+from dask_dml._supervision.monitor_client import FaultMonitorWarning
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge
 

@@ -34,7 +34,7 @@ from dask_dml._distributed.faults.detector import (
     expand,
     time_left_s,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 from dask_dml.linear_model import LogisticRegression
 
 N_PROCESSES = 12

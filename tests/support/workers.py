@@ -17,7 +17,7 @@ from dask_dml._distributed.faults.detector import (
     Inquire,
     Suspect,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 
 POLICY = FaultPolicy()
 STEP_S = 0.05

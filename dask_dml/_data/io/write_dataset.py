@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 
 from dask_dml._data.chunking import BlockGrid, Layout, make_grid
-from dask_dml._data.compute import cluster_client, run, using_cluster
+from dask_dml._data.compute import run
 from dask_dml._data.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._data.dask_arrays import Sliced, delayed_chunks, with_known_chunks
 from dask_dml._data.dataset import Dataset, open_dataset
@@ -49,6 +49,8 @@ from dask_dml._data.zarr.store import (
 from dask_dml._matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._matrix.operations import as_csr, as_dense, empty_csr, row_counts
 from dask_dml._matrix.sampling import draw_sample
+from dask_dml._supervision.client import cluster_client
+from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError, IncompatibleError
 
 # Each dataset stores a random sample of its rows, by default of at most this many bytes. It is kept

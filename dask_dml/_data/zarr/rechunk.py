@@ -22,7 +22,7 @@ from dask.delayed import delayed
 from tqdm import tqdm
 
 from dask_dml._data.chunking import BlockGrid, Layout, Region, Shape, chunk_region
-from dask_dml._data.compute import Worker, current_workers, is_cluster, run, using_cluster
+from dask_dml._data.compute import Worker, current_workers, is_cluster, run
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import Features, SparseFeatures
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local
@@ -39,6 +39,7 @@ from dask_dml._data.zarr.store import (
     written_chunks,
 )
 from dask_dml._matrix.operations import stack_rows
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
 from dask_dml.errors import DaskDMLError, DataError, StoreError
 

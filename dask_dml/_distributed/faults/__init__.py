@@ -9,9 +9,9 @@ Detecting a hung worker
    3 s. If the process is running, the worker remains suspect until it responds.
 4. `scheduler_plugin`: Dask stops assigning tasks to a suspect. A dead worker is evicted, and its
    nanny starts a new one. Each step is published as a `FaultEvent`.
-5. `monitor_client`: the fit receives the event and gives the work to other workers.
+5. `_supervision.monitor_client`: the fit receives the event and gives the work to other workers.
 
-`policy` defines the thresholds, and ``docs/faults.md`` describes the guarantees. Some losses can be
+`FaultPolicy` has the thresholds, and ``docs/faults.md`` the guarantees. Some losses can be
 anticipated, either from a cloud's preemption notice (`preemption`) or from the worker's memory
 usage (`detector`). Such a worker is *drained*: its data is copied to other workers in advance.
 """

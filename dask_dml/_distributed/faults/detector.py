@@ -30,7 +30,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import log_ndtr
 
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 
 # Interval between calls to `FailureDetector.tick`, in seconds.
 TICK_S = 0.25

@@ -48,19 +48,22 @@ from dask_dml._distributed.faults.detector import (
     Suspect,
     packaged_predictor,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
-from dask_dml._engine.fault_events import STEPS_TOPIC, TOPIC, WARNING_KINDS, FaultEvent
+from dask_dml._supervision.fault_events import (
+    FEED,
+    STEPS_TOPIC,
+    TOPIC,
+    FaultEvent,
+    log_fault,
+)
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
 NAME = "dml-fault-monitor"
-# The Dask event topic on which fits receive fault events. Fits cannot use the public `TOPIC`,
-# because a client can have only one handler per topic and the user may want to set their own.
-FEED = "dml-faults-feed"
 # Seconds for which the monitor stays installed after the last fit has ended.
 LINGER_S = 30.0
 # Timeout for a nanny to report the state of its worker's process, in seconds.
@@ -109,13 +112,6 @@ class _Watched:
     # The "monitor-failed" events from our plugins on this worker and its nanny. They are kept so
     # that fits which start later are told about them too.
     failures: list[dict[str, Any]] = field(default_factory=list)
-
-
-def log_fault(event: FaultEvent) -> None:
-    """Log a fault event, as a warning if it is severe."""
-    level = logging.WARNING if event.kind in WARNING_KINDS else logging.INFO
-    subject = f"{event.kind} {event.worker}".strip()
-    logger.log(level, "%s: %s; %s", subject, event.evidence, event.action)
 
 
 class FaultMonitor(SchedulerPlugin):

@@ -16,9 +16,9 @@ import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 
 from dask_dml._compat.distributed import call_handler, dumps
-from dask_dml._data.compute import make_interrupt_guard
 from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._distributed.faults.preemption import PreemptionWatch
+from dask_dml._supervision.client import make_interrupt_guard
 from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)

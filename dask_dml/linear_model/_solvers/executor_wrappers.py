@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._engine.fault_events import DISAGREE, FaultEvent
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Executor, Query, RoundResult
 from dask_dml._engine.solver import NotFiniteError
 from dask_dml._loss.losses import SquaredLoss
+from dask_dml._supervision.fault_events import DISAGREE, FaultEvent
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError, FitError, PreconditionerLostError
 from dask_dml.linear_model._objective.column_blocks import (

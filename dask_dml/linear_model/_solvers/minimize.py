@@ -18,7 +18,6 @@ from scipy.special import xlogy
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.fault_events import DISAGREE_ADVICE
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import Executor, Query, RoundResult, Step
 from dask_dml._engine.solver import (
@@ -31,6 +30,7 @@ from dask_dml._engine.solver import (
     State,
     check_convergence,
 )
+from dask_dml._supervision.fault_events import DISAGREE_ADVICE
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.block_sums import Statistics

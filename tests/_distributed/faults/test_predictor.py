@@ -16,7 +16,7 @@ from dask_dml._distributed.faults.detector import (
     packaged_predictor,
     time_left_s,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 
 THRESHOLD = FaultPolicy().loss_probability
 telemetry = arrays(np.float64, (4, len(FEATURES)), elements=st.floats(-1e9, 1e9))

@@ -32,7 +32,7 @@ from dask_dml._distributed.faults.detector import (
     Recover,
     Suspect,
 )
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.machines import RESTART_S, Machine, Network, Process, Task, TaskKey
 from support.simulation.schedule import PARTITIONS, Fault

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._distributed.faults.policy import FaultPolicy
 from dask_dml._distributed.retries import (
     Action,
     Attempt,
     RoundRecovery,
 )
-from dask_dml._engine.fault_events import FaultEvent
 from dask_dml._engine.query import Node, TreeSum
+from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._supervision.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.machines import BLOCK_S, Blocks, Process, Task, TaskKey

@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 
 from dask_dml._distributed.faults.detector import PROBE_S
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster
 

@@ -8,22 +8,29 @@ keeps the futures in those frames, and hence their data, alive until the garbage
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dask.base import get_scheduler
 from distributed import Client, Future, default_client, get_worker, wait
 
-from dask_dml._compat.distributed import in_loop, is_connected, using_client
+from dask_dml._compat.distributed import client_of, in_loop, is_connected, using_client
+from dask_dml.errors import ClusterError
 
 T = TypeVar("T")
 
 # The exceptions that a call to the scheduler may raise. Possible causes are that the scheduler
 # rejects plugins, lacks a package or is unreachable, or that the client is closed.
 SCHEDULER_ERRORS = (ImportError, AttributeError, ValueError, TypeError, RuntimeError, OSError)
+ASYNCHRONOUS = (
+    "this call needs a synchronous client: it waits for a cluster, which would block the event "
+    "loop of an asynchronous one. Make the call in a thread, such as "
+    "await asyncio.to_thread(model.fit, X, y), or use Client(..., asynchronous=False)"
+)
 
 
 def current_client() -> Client | None:
@@ -33,6 +40,41 @@ def current_client() -> Client | None:
     except ValueError:
         return None
     return client
+
+
+def cluster_client() -> Any | None:
+    """Return the client that `dask.compute` would use now, or None if it would run locally.
+
+    Unlike `current_client`, this respects
+    ``dask.config.set(scheduler=...)``, and inside a task it returns the worker's own client. Raises
+    ClusterError if it is called from the event loop of an asynchronous client.
+    """
+    try:
+        scheduler = get_scheduler()
+    except RuntimeError as error:
+        # Dask raises this error inside the event loop of an asynchronous client. We replace it with
+        # one that tells the user what to do.
+        raise ClusterError(ASYNCHRONOUS) from error
+    return client_of(scheduler)
+
+
+def make_interrupt_guard() -> Callable[[Any], None]:
+    """Return a function that makes a worker ignore Ctrl-C.
+
+    Ctrl-C reaches every process of a terminal or notebook, but it should stop only the job, not the
+    workers. The workers still exit with the cluster, because their nannies stop them. The function
+    is nested so that it is pickled by value, and so also runs on workers without this package.
+    """
+
+    def ignore_interrupts(dask_worker: Any) -> None:
+        import signal
+        import threading
+
+        has_nanny = getattr(dask_worker, "nanny", None) is not None
+        if has_nanny and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    return ignore_interrupts
 
 
 def is_in_task() -> bool:
@@ -56,6 +98,12 @@ def import_on_scheduler(client: Client, module: str) -> Any:
     event loop for seconds. If called from the client's event loop, the result must be awaited.
     """
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
+
+
+def require_synchronous(client: Any) -> None:
+    """Raise ClusterError if the client is asynchronous, since its event loop would be blocked."""
+    if client.asynchronous:
+        raise ClusterError(ASYNCHRONOUS)
 
 
 def require_connection(client: Client) -> None:

@@ -6,11 +6,17 @@ as ``faults_``, and `dask dml faults` prints them.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
+logger = logging.getLogger(__name__)
+
 TOPIC = "dml-faults"
+# The Dask event topic on which fits receive fault events. Fits cannot use the public `TOPIC`,
+# because a client can have only one handler per topic and the user may want to set their own.
+FEED = "dml-faults-feed"
 # During an asynchronous fit, workers report their progress on this topic, as the number of times
 # that they have processed each of their blocks.
 STEPS_TOPIC = "dml-steps"
@@ -102,3 +108,10 @@ class FaultEvent:
         """Create an event from the output of `as_message`, ignoring unknown keys."""
         names = {field.name for field in fields(cls)}
         return cls(**{name: value for name, value in message.items() if name in names})
+
+
+def log_fault(event: FaultEvent) -> None:
+    """Log a fault event, as a warning if it is severe."""
+    level = logging.WARNING if event.kind in WARNING_KINDS else logging.INFO
+    subject = f"{event.kind} {event.worker}".strip()
+    logger.log(level, "%s: %s; %s", subject, event.evidence, event.action)

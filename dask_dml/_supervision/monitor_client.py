@@ -20,18 +20,19 @@ from dask_dml._compat.distributed import (
     call_scheduler,
     dumps,
     in_loop,
+    install_scheduler_plugin,
     is_connected,
     loads,
 )
-from dask_dml._distributed.client import SCHEDULER_ERRORS, import_on_scheduler, require_connection
-from dask_dml._distributed.faults.policy import FaultPolicy, Restriction
-from dask_dml._distributed.faults.scheduler_plugin import FEED, NAME, FaultMonitor, log_fault
-from dask_dml._engine.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.client import SCHEDULER_ERRORS, import_on_scheduler, require_connection
+from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_fault
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
+_PLUGIN_MODULE = "dask_dml._distributed.faults.scheduler_plugin"
 _LOSSES = ("worker-lost", "worker-left", "worker-evicted")
 # Kinds of events that delay a round.
 _COSTLY = (*_LOSSES, "worker-suspected", "work-duplicated")
@@ -196,7 +197,7 @@ class MonitorClient:
 
     def _start(self, policy: FaultPolicy) -> None:
         # This is a no-op if the scheduler already has a plugin of this name.
-        self._client.register_plugin(FaultMonitor(), name=NAME)
+        install_scheduler_plugin(self._client, _PLUGIN_MODULE, "FaultMonitor")
         demands = dumps((policy, self._restriction))
         unavailable, failures = self.ask(
             "dml_watch", client=self._client.id, version=__version__, demands=demands
@@ -251,7 +252,7 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
         client.subscribe_topic(FEED, receive)
     # Errors can be ignored here, because registering the plugin will fail too and report the cause.
     with suppress(*SCHEDULER_ERRORS):
-        import_on_scheduler(client, FaultMonitor.__module__)
+        import_on_scheduler(client, _PLUGIN_MODULE)
     return monitors
 
 

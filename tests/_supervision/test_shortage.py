@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._data.compute import WORKER_WAIT_S, detect_shortage
-from dask_dml._distributed.faults.policy import FaultPolicy
-from dask_dml._engine.fault_events import KINDS
+from dask_dml._supervision.fault_events import KINDS
+from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._supervision.shortage import WORKER_WAIT_S, detect_shortage
 
 
 def worker(status="running", executing=0, memory=300_000_000):

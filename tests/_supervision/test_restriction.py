@@ -5,7 +5,7 @@ from __future__ import annotations
 import dask
 import pytest
 
-from dask_dml._distributed.faults.policy import Restriction
+from dask_dml._supervision.policy import Restriction
 from dask_dml.errors import IncompatibleError
 
 WORKER = {"name": "gym-0", "nthreads": 4, "resources": {"train": 2.0}}

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._distributed.faults.policy import FaultPolicy
+from dask_dml._supervision.policy import FaultPolicy
 
 POSITIVE = ("pause_s", "confirm_s", "unreachable_s", "wait_for_workers_s")
 SHARES = ("loss_probability",)
