@@ -29,6 +29,7 @@ from ._base.open_dataset import open_dataset as open_dataset
 from ._base.persistence import load_model as load_model
 from ._base.persistence import save as save
 from ._base.runtime import Runtime as Runtime
+from ._base.supervision import supervise as supervise
 from ._data.dataset import Dataset as Dataset
 from ._data.io.write_dataset import write_dataset as write_dataset
 from ._data.parties.federated_dataset import OwnedDataset as OwnedDataset

@@ -22,6 +22,8 @@ from dask_dml.errors import ClusterError
 __all__ = ["Chaos", "Fault", "Trial", "compare"]
 
 KINDS = ("kill", "stop", "slow")
+# Seconds within which a worker must accept a fault.
+_INJECT_S = 60.0
 # A child of the worker runs this program, since a frozen process could not wake itself up.
 _PROGRAM = """
 import sys, time, psutil
@@ -165,13 +167,22 @@ class Chaos:
             workers = sorted(fetch_workers(self._client))
             worker = workers[int(position * len(workers))] if workers else ""
             duration_s = 0.0 if kind == "kill" else duration_s
-            if worker:
-                run = partial(self._client.run, workers=[worker], on_error="ignore")
-                if problem := run(_disturb, kind, duration_s).get(worker):
-                    self._problem = f"worker {worker} cannot start a child process ({problem})"
-                    return
+            if worker and (problem := self._inject(worker, kind, duration_s)):
+                self._problem = f"worker {worker} cannot start a child process ({problem})"
+                return
             self.faults.append(Fault(at_s, kind, duration_s, worker))
         self._ended.wait(self._start_s + self._length_s - time.monotonic())
+
+    def _inject(self, worker: str, kind: str, duration_s: float) -> str | None:
+        """Disturb a worker, and return what kept it from doing so, if anything."""
+        run = partial(self._client.run, workers=[worker], on_error="ignore")
+        try:
+            replies: dict[str, str] = self._client.sync(
+                run, _disturb, kind, duration_s, callback_timeout=_INJECT_S
+            )
+        except TimeoutError:  # It is frozen already.
+            return None
+        return replies.get(worker)
 
 
 def _disturb(kind: str, duration_s: float) -> str:

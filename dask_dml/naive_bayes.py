@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar, Self
 
-import dask
 import numpy as np
 from numpy.typing import NDArray
 from scipy.special import logsumexp
@@ -18,7 +17,8 @@ from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.runtime import Runtime
-from dask_dml._data.compute import run
+from dask_dml._base.supervision import supervised
+from dask_dml._data.compute import compute, run
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.dask_frames import as_predictions
@@ -143,7 +143,7 @@ class _NaiveBayes(Estimator):
 
         The batch must fit in the memory of this process.
         """
-        X, y, sample_weight = dask.compute(X, y, sample_weight, traverse=False)
+        X, y, sample_weight = compute(X, y, sample_weight)
         super().partial_fit(X, y, classes, sample_weight)
         self.n_passes_ = 1.0
         return self
@@ -211,6 +211,7 @@ class _NaiveBayes(Estimator):
         check_is_fitted(self)
         return self._map(_compute_probabilities, X, self._result_dtype(X), len(self.classes_))
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)

@@ -29,7 +29,8 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
 from dask_dml._base.jobs import FitsNearWorkers
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.runtime import default_runtime
+from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import DaskSource, dask_source
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.conversion import lazy_arrays
@@ -111,6 +112,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     decision_function = _by_blocks("decision_function", "the decision scores")
     transform = _by_blocks("transform", "the transformed data")
 
+    @supervised
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
         """Fit the estimator locally, after loading lazy input into memory.
 
@@ -127,6 +129,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         self.estimator.fit(X, y, **dict(zip(options, given, strict=True)))
         return self
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Compute the metric given by `scoring`, or else the estimator's own score.
 
@@ -346,7 +349,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
             options["classes"] = classes
         learn = partial(_learn, options, rows.y is not None, shape)
         small, run_id = load_into_this_process(source), new_run_id()
-        executor = LocalExecutor(small) if small else Runtime().executor(source, run_id, 1)
+        executor = LocalExecutor(small) if small else default_runtime().executor(source, run_id, 1)
         try:
             self.estimator_ = executor.chain(learn, model)
         finally:

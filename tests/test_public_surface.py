@@ -39,6 +39,7 @@ PUBLIC = {
     "read_frame",
     "save",
     "submit",
+    "supervise",
     "write_dataset",
     "write_report",
 }

@@ -1,7 +1,8 @@
 """Moves a fit to a worker if the client is far away, and lets clients start and collect jobs.
 
 `near_workers` and `FitsNearWorkers` wrap the public functions and methods that fit models. A
-wrapped call either runs in this process, or becomes a `Job` that this process only watches.
+wrapped call either runs in this process, or becomes a `Job` that this process only watches. In both
+cases it runs in one supervised scope.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from dask.sizeof import sizeof
 from dask.utils import parse_timedelta
 from distributed import Client
 
-from dask_dml._base.runtime import Runtime
+from dask_dml._base.runtime import Runtime, get_runtime
+from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import (
     address_of,
     call_scheduler,
@@ -65,17 +67,20 @@ from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
+    SilentSchedulerError,
     cluster_client,
     current_client,
     import_on_scheduler,
     is_in_task,
+    wait_for_reply,
 )
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import using_cluster
+from dask_dml._supervision.scope import Scope, current_policy
+from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
 from dask_dml._utils.config import Settings, read_setting, resolve_path
 from dask_dml._utils.paths import is_url
 from dask_dml._utils.version import __version__
-from dask_dml.errors import ClusterError, FitError, IncompatibleError
+from dask_dml.errors import ClusterError, FitError, IncompatibleError, NoWorkersError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -147,17 +152,16 @@ def submit(
         raise TypeError(f"submit(estimator=...) must be an estimator, got {estimator!r}")
     if not (name is None or (isinstance(name, str) and name)):
         raise TypeError(f"submit(name=...) must be a non-empty string or None, got {name!r}")
-    runtime = _get_runtime(estimator) or Runtime()
+    runtime = get_runtime(estimator) or Runtime()
     if runtime.stays_in_client:
         raise IncompatibleError(
             f"submit runs the fit on a worker, but the estimator has {runtime}: remove that "
             "runtime, or call fit instead"
         )
     _refuse_parties([X], "submit")
-    call = _Call(_fit, (estimator, X, y), fit_params)
     client = _require_client(runtime.client, "submit")
-    with claim_cluster(client) as claim:
-        return _start(client, call, runtime.faults, claim.key, name)
+    with open_scope(estimator), claim_cluster(client) as claim:
+        return _start(client, _Call(_fit, (estimator, X, y), fit_params), claim.key, name)
 
 
 def attach(name: str, client: Client | None = None) -> Job:
@@ -191,7 +195,9 @@ def attach(name: str, client: Client | None = None) -> Job:
     Ridge()
     """
     client = _require_client(client, "attach")
-    tokens = in_loop(client, call_scheduler(client, "dml_job_list")).result() or {}
+    listing = in_loop(client, call_scheduler(client, "dml_job_list"))
+    wait_for_reply(client, listing, current_policy().scheduler_silence_s)
+    tokens = listing.result() or {}
     if name not in tokens:
         raise _unknown_job_error(client, name, [*tokens])
     return Job(client, name, tokens[name])
@@ -368,12 +374,18 @@ class Job:
 
     def _ask(self, request: str, **message: Any) -> Any:
         """Call a handler of the job board, and keep trying while the scheduler is unreachable."""
-        client, deadline_s, cause = self._client, None, None
+        client = self._client
+        deadline_s = None
+        cause: Exception | None = None
         while is_connected(client) or is_reconnecting(client):
             call = call_scheduler(client, request, name=self.name, token=self._token, **message)
             future = in_loop(client, call)
             try:
+                wait_for_reply(client, future, max(self._patience_s, FaultPolicy.unreachable_s))
                 return future.result()
+            except SilentSchedulerError as error:
+                cause = error
+                break
             except (OSError, CancelledError) as error:
                 cause = error
             finally:
@@ -417,12 +429,14 @@ class _Call:
     settings: Settings = field(default_factory=Settings.capture)
     annotations: Mapping[str, Any] = field(default_factory=dask.get_annotations)
     sklearn_config: Mapping[str, Any] = field(default_factory=sklearn.get_config)
+    policy: FaultPolicy = field(default_factory=current_policy)
 
     def __call__(self) -> tuple[Any, Any]:
         with (
             self.settings.applied(),
             dask.annotate(**self.annotations),
             sklearn.config_context(**self.sklearn_config),
+            Scope(self.policy),
         ):
             estimator, *data = self.args
             data[:1] = map(_resolve_files, data[:1])
@@ -449,12 +463,13 @@ def _fit(estimator: Any, X: Any, y: Any, **fit_params: Any) -> tuple[Any, None]:
     return estimator, None
 
 
-def _start(client: Client, call: _Call, policy: FaultPolicy, claim: Any, name: str | None) -> Job:
+def _start(client: Client, call: _Call, claim: Any, name: str | None) -> Job:
     """Check that a call can run on a worker, and give it to the job board.
 
     ``claim`` is the key of the task that keeps the cluster from scaling down; see `claim_cluster`.
     """
     pickled = _pickle(call)
+    policy = call.policy
     workers = WorkerRegistry(client, policy.wait_for_workers_s)
     for checkpoint in pickled.checkpoints:
         _check_shared(client, getattr(checkpoint, "store", checkpoint), [*workers.threads])
@@ -472,7 +487,7 @@ def _start(client: Client, call: _Call, policy: FaultPolicy, claim: Any, name: s
                 client.register_plugin(JobBoard(), name=NAME)
                 message = {"version": __version__, "call": pickled.content, "settings": settings}
                 accepted = job._ask("dml_job_submit", **message)
-        except (OSError, _DisconnectedError):
+        except (OSError, _DisconnectedError, NoWorkersError, SilentSchedulerError):
             raise
         except SCHEDULER_ERRORS as error:
             raise CannotDriveError(
@@ -575,36 +590,42 @@ def _call_method(cls: type, name: str, estimator: Any, /, *args: Any, **kwargs: 
 def _run_remotely_or_stay(
     function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> Iterator[tuple[Any, Any] | None]:
-    """Run a call on a worker and yield its result, or yield None if it should run here."""
-    if _is_placed.get() or current_driver() is not None or not args:
-        yield None
-        return
-    runtime = _get_runtime(args[0])
-    client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
-    result = None
-    if client is not None:
+    """Open a call's scope, and yield its result from a worker, or None if it should run here."""
+    with open_scope(args[0] if args else None):
+        is_free = bool(args) and not _is_placed.get() and current_driver() is None
+        result = _try_as_job(function, args, kwargs) if is_free else None
+        token = _is_placed.set(is_free or _is_placed.get())
         try:
-            result = _run_as_job(client, _Call(function, args, kwargs), runtime or Runtime())
-        except CannotDriveError as error:
-            if runtime is not None and runtime.driver == "worker":
-                raise
-            warnings.warn(
-                f"the fit is driven from this process, which is slow because "
-                f"{measure_link(client)}. It cannot move to a worker, since {error}. "
-                "Runtime(driver='client') silences this warning",
-                RuntimeWarning,
-                stacklevel=4,
-            )
-    token = _is_placed.set(True)
+            yield result
+        finally:
+            _is_placed.reset(token)
+
+
+def _try_as_job(
+    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> tuple[Any, Any] | None:
+    runtime = get_runtime(args[0])
+    client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
+    if client is None:
+        return None
     try:
-        yield result
-    finally:
-        _is_placed.reset(token)
+        return _run_as_job(client, _Call(function, args, kwargs))
+    except CannotDriveError as error:
+        if runtime is not None and runtime.driver == "worker":
+            raise
+        warnings.warn(
+            f"the fit is driven from this process, which is slow because "
+            f"{measure_link(client)}. It cannot move to a worker, since {error}. "
+            "Runtime(driver='client') silences this warning",
+            RuntimeWarning,
+            stacklevel=5,
+        )
+        return None
 
 
-def _run_as_job(client: Client, call: _Call, runtime: Runtime) -> tuple[Any, Any]:
+def _run_as_job(client: Client, call: _Call) -> tuple[Any, Any]:
     with claim_cluster(client) as claim:
-        job = _start(client, call, runtime.faults, claim.key, None)
+        job = _start(client, call, claim.key, None)
         with job._cancelled_on_error():
             result = job._collect(math.inf)
     assert job._call is not None
@@ -632,8 +653,8 @@ def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]
         return None
     if not _needs_cluster(runtime, estimator, data):
         return None
-    with using_cluster(client, (runtime or Runtime()).faults.wait_for_workers_s):
-        return None if measure_link(client).is_near else client
+    wait_for_workers(client, partial(fetch_shortage, client), current_policy().wait_for_workers_s)
+    return None if measure_link(client).is_near else client
 
 
 def _needs_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> bool:
@@ -665,26 +686,3 @@ def _refuse_parties(data: Sequence[Any], what: str) -> None:
             f"{what} puts the driver on a worker, where it would see the sums of all parties: "
             "call fit with the default driver, which stays in the client for such data"
         )
-
-
-def _get_runtime(estimator: Any) -> Runtime | None:
-    """Return the runtime that decides on the driver: the most specific one among all steps."""
-
-    def rank(runtime: Runtime) -> tuple[bool, bool, bool]:
-        return runtime.stays_in_client, runtime.driver == "worker", runtime.client is not None
-
-    return max(_list_runtimes(estimator), key=rank, default=None)
-
-
-def _list_runtimes(value: Any) -> Iterator[Runtime]:
-    """Yield the runtimes in an estimator, a pipeline, a search or a dict of these."""
-    if isinstance(value, Runtime):
-        yield value
-    elif isinstance(value, Mapping):
-        yield from _list_runtimes([*value.values()])
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from _list_runtimes(item)
-    elif hasattr(type(value), "get_params") and not isinstance(value, type):
-        # Private and fitted attributes are skipped, which leaves the parameters.
-        yield from _list_runtimes([v for n, v in vars(value).items() if n == n.strip("_")])

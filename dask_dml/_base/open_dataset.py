@@ -9,6 +9,7 @@ from dask_dml._data.dataset import Dataset
 from dask_dml._data.dataset import open_dataset as open_store
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.zarr.locations import check_options
+from dask_dml._supervision.scope import current_policy
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IncompatibleError
 
@@ -165,7 +166,7 @@ def open_dataset(
         from dask_dml._supervision.client import current_client
 
         check_party_names(owners, len(store))
-        site = pinned_site(owners, current_client())
+        site = pinned_site(owners, current_client(), current_policy())
     stores = dict(zip(owners, store, strict=True))
     if join == "rows":
         return join_rows(stores, site, storage_options)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from os import PathLike
@@ -19,6 +19,7 @@ from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, Stage
 from dask_dml._engine.query import Executor
 from dask_dml._supervision.client import current_client, is_in_task, require_synchronous
 from dask_dml._supervision.policy import FaultPolicy, annotations_of
+from dask_dml._supervision.scope import current_policy
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.paths import refuse_url
 from dask_dml.errors import IncompatibleError
@@ -41,7 +42,8 @@ class Runtime:
         uses the current client if there is one, otherwise this process; a fit that is itself a
         Dask task runs in its worker's process. Pickling a runtime replaces its client with None.
     faults : FaultPolicy, optional
-        How to handle workers that become unresponsive, die or leave.
+        How to handle workers that become unresponsive, die or leave. This policy, also if it is the
+        default one, overrides that of an enclosing `supervise`.
     topology : {"master-worker", "peer-to-peer", "hybrid"}
         The communication pattern. "master-worker" sums the gradients centrally. In "peer-to-peer",
         every worker has its own copy of the parameters and exchanges it with a few neighbours. In
@@ -245,7 +247,7 @@ class Runtime:
         if not any(owner.is_pinned for owner in owners):
             return PartyReader(is_pinned=False)
         names, client = [owner.name for owner in owners], _cluster(self._client())
-        return pinned_site(names, client, self.faults.wait_for_workers_s)
+        return pinned_site(names, client, self.faults)
 
     def _client(self) -> Client | Literal["local"] | None:
         if self.client is None and not is_in_task():
@@ -259,6 +261,34 @@ def check_runtime_and_callbacks(estimator: Any) -> None:
         raise wrong_argument(estimator, "runtime", "a dask_dml.Runtime or None", TypeError)
     if not (isinstance(estimator.callbacks, Sequence) and all(map(callable, estimator.callbacks))):
         raise wrong_argument(estimator, "callbacks", "a list of functions of an event", TypeError)
+
+
+def default_runtime() -> Runtime:
+    """Return the runtime of an estimator that has none, with the enclosing scope's policy."""
+    return Runtime(faults=current_policy())
+
+
+def get_runtime(estimator: Any) -> Runtime | None:
+    """Return the runtime that decides on the driver: the most specific one among all steps."""
+
+    def rank(runtime: Runtime) -> tuple[bool, bool, bool]:
+        return runtime.stays_in_client, runtime.driver == "worker", runtime.client is not None
+
+    return max(_list_runtimes(estimator), key=rank, default=None)
+
+
+def _list_runtimes(value: Any) -> Iterator[Runtime]:
+    """Yield the runtimes in an estimator, a pipeline, a search or a dict of these."""
+    if isinstance(value, Runtime):
+        yield value
+    elif isinstance(value, Mapping):
+        yield from _list_runtimes([*value.values()])
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _list_runtimes(item)
+    elif hasattr(type(value), "get_params") and not isinstance(value, type):
+        # Private and fitted attributes are skipped, which leaves the parameters.
+        yield from _list_runtimes([v for n, v in vars(value).items() if n == n.strip("_")])
 
 
 def _cluster(client: Client | Literal["local"] | None) -> Client | None:

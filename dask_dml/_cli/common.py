@@ -17,6 +17,7 @@ from distributed import CancelledError, Client, KilledWorker, LocalCluster, Secu
 
 from dask_dml._data.zarr.locations import explain_access_errors
 from dask_dml._engine.blas import blas_environment
+from dask_dml._supervision.scope import Scope
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import check_folder, without_secrets
 from dask_dml.errors import ClusterError, DaskDMLError, StoreExistsError
@@ -105,6 +106,7 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
                 )
             cluster = scheduler
         client = opened.enter_context(Client(cluster))
+        opened.enter_context(Scope())
         if find_spec("bokeh") is not None:
             print_status(f"dashboard: {client.dashboard_link}")
         yield client

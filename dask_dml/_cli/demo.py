@@ -22,6 +22,7 @@ from sklearn.pipeline import Pipeline, make_pipeline
 from dask_dml._base.persistence import save
 from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import open_cluster
+from dask_dml._data.compute import compute
 from dask_dml._engine.loop import Callback, Event, RoundEnded
 from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
@@ -84,8 +85,8 @@ def run(
         pipeline, seconds = _fit(client, X, y, kill)
         log("predicting on the test set")
         scored = score_rows(pipeline, test_X, test_y)
-        features = np.asarray(pipeline[0].transform(X.compute()), np.float64)
-        labels = y.compute().to_numpy()
+        features = np.asarray(pipeline[0].transform(compute(X)[0]), np.float64)
+        labels = compute(y)[0].to_numpy()
     log("fitting scikit-learn on the same data, in this process")
     started = time.perf_counter()
     reference = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)

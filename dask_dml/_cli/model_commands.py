@@ -36,6 +36,7 @@ from dask_dml._cli.common import (
     use_cluster,
 )
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
+from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
@@ -46,6 +47,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset, require_targe
 from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._supervision.client import current_client
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps, walk_steps
@@ -143,7 +145,7 @@ def open_inputs(
     require_columns(frame, "--drop", drop)
     if missing == "drop":
         has_target = frame[target].notnull()
-        n_missing = int((~has_target).sum().compute())
+        n_missing = int(compute((~has_target).sum())[0])
         if n_missing:
             print_status(f"dropped {n_missing:,} rows with a missing target")
             frame = frame[has_target]
@@ -474,7 +476,8 @@ def _print_progress(event: Event) -> None:
 def _check_classes(X: Any, y: Any) -> None:
     """Raise a usage error if a classifier's target is numeric with too many distinct values."""
     if y is not None:
-        name, some = y.name, y.partitions[0].compute().dropna()
+        name = y.name
+        some = compute(y.partitions[0])[0].dropna()
     else:
         dataset = X.target_party.dataset if isinstance(X, OwnedDataset) else X
         require_target(dataset)
@@ -597,7 +600,9 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     n_threads = n_cores() if client is None else sum(client.nthreads().values()) or 1
     with click.progressbar(length=len(blocks), label="predicting", file=sys.stderr) as bar:
         for start in range(0, len(blocks), 2 * n_threads):
-            for block in dask.compute(*blocks[start : start + 2 * n_threads]):
+            with using_cluster():
+                computed = dask.compute(*blocks[start : start + 2 * n_threads])
+            for block in computed:
                 yield block
                 bar.update(1)
 

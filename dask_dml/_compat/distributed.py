@@ -21,9 +21,10 @@ import dask
 from dask.utils import parse_timedelta
 from distributed import Client, Future, LocalCluster, Nanny, SpecCluster, Status, Worker
 from distributed.client import _current_client
+from distributed.metrics import monotonic
 from distributed.protocol.pickle import dumps, loads
 from distributed.protocol.serialize import Serialize
-from distributed.scheduler import WorkerState
+from distributed.scheduler import TaskState, WorkerState
 from distributed.utils import LoopRunner, get_ip
 from distributed.versions import get_versions
 from tornado.ioloop import PeriodicCallback
@@ -34,6 +35,8 @@ __all__ = [
     "LoopRunner",
     "Removal",
     "Serialize",
+    "TaskState",
+    "Wait",
     "WorkerState",
     "address_of",
     "adopt_keys",
@@ -43,6 +46,7 @@ __all__ = [
     "client_of",
     "connect_from_worker",
     "connection_pool",
+    "disconnect_from",
     "dumps",
     "fetch_removal",
     "fetch_workers",
@@ -51,11 +55,13 @@ __all__ = [
     "get_versions",
     "in_loop",
     "install_scheduler_plugin",
+    "intercept_waits",
     "is_connected",
     "is_loop_closed",
     "is_reconnecting",
     "keep_planned_workers",
     "loads",
+    "monotonic",
     "reconnecting_for",
     "restore_workers",
     "run_on_worker",
@@ -70,6 +76,8 @@ __all__ = [
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+# A function that returns when the future of a client's request is done, or raises to abandon it.
+Wait = Callable[[Client, ThreadFuture[Any]], None]
 
 # Interval at which the client batches outgoing messages, in seconds. Dask's default is 0.01.
 _BATCH_INTERVAL_S = 0.001
@@ -192,6 +200,58 @@ def using_client(client: Client) -> Iterator[None]:
         _current_client.reset(token)
 
 
+def intercept_waits(client: Client, choose_wait: Callable[[], Wait | None]) -> None:
+    """Let another function do the waiting in a client's blocking calls, from now on.
+
+    Dask has no deadline for one computation: its ``no-workers-timeout`` holds for a whole cluster.
+    But `compute`, `gather`, `wait`, `run` and the like all block in `Client.sync`, which this
+    replaces on one client. ``choose_wait`` is called in the thread that is about to block. If it
+    returns None, Dask's own method is used.
+    """
+    if "sync" not in vars(client):
+        vars(client)["sync"] = partial(_sync, client, choose_wait)
+
+
+def _sync(
+    client: Client,
+    choose_wait: Callable[[], Wait | None],
+    /,
+    func: Callable[..., Any],
+    *args: Any,
+    asynchronous: bool | None = None,
+    callback_timeout: Any = None,
+    **kwargs: Any,
+) -> Any:
+    wait = choose_wait()
+    is_unbounded = not (asynchronous or client.asynchronous) and callback_timeout is None
+    if wait is None or not (is_unbounded and is_connected(client)):
+        options = {"asynchronous": asynchronous, "callback_timeout": callback_timeout}
+        return type(client).sync(client, func, *args, **options, **kwargs)
+    errors: list[Exception] = []
+
+    async def call() -> Any:
+        try:
+            return await func(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - asyncio would change the type of some errors
+            errors.append(error)
+
+    reply = in_loop(client, call())
+    try:
+        wait(client, reply)
+    except KeyboardInterrupt:
+        # After other errors the request is abandoned, since a cancelled gather logs tracebacks.
+        reply.cancel()
+        raise
+    if errors:
+        raise errors.pop()
+    return reply.result()
+
+
+def disconnect_from(client: Client, worker: str) -> None:
+    """Close a client's connections to a worker, so that requests to a frozen one fail."""
+    client.rpc.remove(worker)
+
+
 def connect_from_worker(worker: Worker) -> Client:
     """Return a new client of a worker's scheduler, which the worker's tasks do not get to see."""
     return Client(
@@ -246,7 +306,7 @@ def retry_key(client: Client, key: Hashable) -> None:
 
     `Future.retry` raises a KeyError if the client holds no future of such an ancestor.
     """
-    in_loop(client, call_scheduler(client, "retry", keys=[key])).result()
+    client.sync(call_scheduler, client, "retry", keys=[key])
 
 
 def install_scheduler_plugin(client: Client, module: str, class_name: str) -> None:

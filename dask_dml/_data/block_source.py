@@ -31,6 +31,7 @@ from dask.optimization import cull
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
+from dask_dml._data.compute import compute
 from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks, with_known_chunks
 from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.categorical import CategoricalBlock
@@ -255,7 +256,7 @@ class GraphLoader:
 
 def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
     """Fetch one block from a cluster."""
-    return make_raw_block(dask.compute(*parts))
+    return make_raw_block(compute(*parts))
 
 
 def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawBlock:
@@ -468,7 +469,7 @@ def _estimate_value_nbytes(part: da.Array) -> float:
     # first non-empty chunk.
     chunk = int(np.argmax(np.array(part.chunks[0]) > 0))
     first = part.to_delayed(optimize_graph=True)[chunk][0]
-    nbytes: int = delayed(matrix_nbytes)(first).compute()
+    (nbytes,) = compute(delayed(matrix_nbytes)(first))
     return float(nbytes / (part.chunks[0][chunk] * part.chunks[1][0]))
 
 

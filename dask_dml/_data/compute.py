@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from typing import Any
 
 import cloudpickle
 import dask
-from dask.base import get_scheduler, unpack_collections
+from dask.base import get_scheduler, is_dask_collection, unpack_collections
 from dask.delayed import delayed
 
 from dask_dml._compat.distributed import fetch_workers
@@ -82,10 +83,26 @@ def run(tasks: list[Any], is_local: bool) -> list[Any]:
             if client is not None:
                 parts, repack = unpack_collections(*tasks)
                 return list(repack(dask.compute(*packed_tasks(parts))))
-        if get_scheduler() is not None:
-            return list(dask.compute(*tasks))
+            if get_scheduler() is not None:
+                return list(dask.compute(*tasks))
     with ThreadPoolExecutor(n_cores()) as pool:
         return list(dask.compute(*tasks, scheduler="threads", pool=pool))
+
+
+def compute(*values: Any) -> tuple[Any, ...]:
+    """Compute those of ``values`` that are Dask collections, in a supervised scope.
+
+    Unlike `run`, this leaves it to Dask to optimise their graphs, which DataFrames need.
+    """
+    if not any(map(is_dask_collection, values)):
+        return values
+    with using_cluster():
+        return tuple(dask.compute(*values, traverse=False))
+
+
+def key_about(name: str, subject: str) -> tuple[str, ...]:
+    """Return a new task key. If the task kills its workers, the error names ``subject``."""
+    return f"{name}-{uuid.uuid4().hex}", "about", subject
 
 
 def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:

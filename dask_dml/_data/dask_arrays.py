@@ -22,6 +22,7 @@ from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import stack_rows
+from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
@@ -135,7 +136,8 @@ class LazyRows(da.Array):
     def __len__(self) -> int:
         """Return the number of rows, computing the array if that number is unknown."""
         if np.isnan(self.shape[0]):
-            self.compute_chunk_sizes()
+            with using_cluster():
+                self.compute_chunk_sizes()
         return int(self.shape[0])
 
     def __array_ufunc__(self, numpy_ufunc: Any, method: Any, *inputs: Any, **kwargs: Any) -> Any:
@@ -159,7 +161,8 @@ def _with_lengths(operands: Sequence[Any]) -> list[Any]:
                 chunks = (lengths, *rows.chunks[1:])
                 rows = da.Array(rows.dask, rows.name, chunks, meta=rows._meta)
             elif lengths is not None:
-                rows.compute_chunk_sizes()
+                with using_cluster():
+                    rows.compute_chunk_sizes()
         resolved.append(rows)
     return resolved
 

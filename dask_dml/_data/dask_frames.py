@@ -20,7 +20,7 @@ from dask.base import tokenize
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
 
-from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.compute import compute, run, sent_once_if_large
 from dask_dml._data.dask_arrays import LazyRows, known_lengths, with_whole_samples
 from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_sparse, plain_values
 from dask_dml._matrix.categorical import CodedMatrix
@@ -195,7 +195,7 @@ class EncodedRows(LazyRows):
         return not self.is_persisted and self.name == self.encoded_name
 
     def __array__(self, dtype: Any = None, copy: bool | None = None, **options: Any) -> Any:
-        values: Any = self.compute()
+        (values,) = compute(self)
         return np.asarray(values.toarray() if is_csr(values) else values, dtype)
 
     def with_lengths(self) -> EncodedRows:

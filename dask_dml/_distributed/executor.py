@@ -52,8 +52,9 @@ from dask_dml._engine.query import (
 )
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.fault_events import FaultEvent
-from dask_dml._supervision.monitor_client import FaultLog, MonitorClient
+from dask_dml._supervision.monitor_client import FaultLog
 from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._supervision.scope import Scope, current_policy
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, DaskDMLError
 
@@ -109,7 +110,7 @@ class ClusterExecutor(Executor):
         self.client = client
         self.source = source
         self.run_id = run_id or new_run_id()
-        self.policy = policy or FaultPolicy()
+        self.policy = policy or current_policy()
         self._columns = source.columns
         self._is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
@@ -131,6 +132,7 @@ class ClusterExecutor(Executor):
         # Maps each BLAS library seen so far to one of the workers that use it.
         self._blas_users: dict[str, str] = {}
         with ExitStack() as opened:
+            self._scope = opened.enter_context(Scope(self.policy))
             opened.enter_context(claim_cluster(client))
             driver = current_driver()
             self.host = "" if driver is None else driver.address  # the driver's worker, if any
@@ -144,8 +146,9 @@ class ClusterExecutor(Executor):
             self.is_resident = self._fits_in_memory()
             opened.enter_context(shorten_batch_interval(client))
             restriction = self.workers.restriction
-            self.monitor = MonitorClient(client, self.policy, self.run_id, restriction)
+            self.monitor = self._scope.open_monitor(client, self.run_id, restriction)
             opened.callback(self.monitor.close)
+            self.monitor.warn_of_refusal()
             self.log = FaultLog(self.monitor, self.run_id)
             self.tasks = TaskSubmitter(client, restriction, self.run_id)
             self.blocks = (VerticalBlockManager if self._columns.n_parts > 1 else BlockManager)(
@@ -182,6 +185,7 @@ class ClusterExecutor(Executor):
             self._compare_blas(round_.records)
             seconds = watch.seconds
             faults = self._redistribute(seconds, kind, round_)
+        self._scope.record_round(faults, round)
         if self.blocks.placed != placed:
             self._speeds.note_move()
         total = round_.total.value

@@ -116,10 +116,10 @@ async def _identify(client: Client, workers: Sequence[str]) -> bool:
 
     checks = [asyncio.ensure_future(is_ours(worker)) for worker in workers]
     try:
-        for check in asyncio.as_completed(checks):
+        for check in asyncio.as_completed(checks, timeout=2 * _IDENTIFY_S):
             if await check:
                 return True
-    except OSError:  # the worker has just left
+    except OSError:  # the worker has just left, or the time is up
         return False
     finally:
         for check in checks:

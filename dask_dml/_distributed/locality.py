@@ -37,6 +37,7 @@ from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._supervision.client import current_client, is_in_task, wait_for_futures
 from dask_dml._supervision.policy import Restriction, annotations_of
+from dask_dml._supervision.scope import using_cluster
 from dask_dml._supervision.shortage import WORKER_WAIT_S
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.resources import free_memory_bytes
@@ -100,7 +101,10 @@ def load_into_this_process(source: Source) -> Source | None:
     lazy = source.arrays if isinstance(source, DaskSource) and not source.is_on_cluster else ()
     if Restriction.current() != Restriction() or annotations_of(lazy):
         return None  # the caller has chosen workers
-    return _fetch_source(source, client) if isinstance(source, DaskSource) else source
+    if not isinstance(source, DaskSource):
+        return source
+    with using_cluster(client):
+        return _fetch_source(source, client)
 
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:

@@ -7,11 +7,13 @@ import functools
 import logging
 import pickle
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import dask
 import dask.array as da
 from distributed import Client, Scheduler, SchedulerPlugin
+from distributed.comm import CommClosedError
 
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.packing import packed_function
@@ -21,9 +23,11 @@ from dask_dml._data.zarr.locations import is_process_local, resolve_location
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import SCHEDULER_ERRORS
-from dask_dml._supervision.shortage import WORKER_WAIT_S
+from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._supervision.scope import Scope, using_cluster
+from dask_dml._supervision.shortage import wait_for_workers
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import DaskDMLError, StoreError
+from dask_dml.errors import ClusterError, DaskDMLError, StoreError
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
@@ -55,16 +59,14 @@ class PartyTasksPlugin(SchedulerPlugin):
                 task.worker_restrictions.add(worker)
 
 
-def pinned_site(
-    names: Sequence[str], client: Client | None, patience_s: float = WORKER_WAIT_S
-) -> PartyReader:
+def pinned_site(names: Sequence[str], client: Client | None, policy: FaultPolicy) -> PartyReader:
     """Return a reader that accesses the data of each party in ``names`` on that party's workers.
 
     If ``client`` is None, the data is read in this process instead.
     """
     if client is None:
         return PartyReader(is_pinned=True)
-    return PartyWorkers(client, names, patience_s)
+    return PartyWorkers(client, names, policy)
 
 
 class PartyWorkers(PartyReader):
@@ -77,12 +79,11 @@ class PartyWorkers(PartyReader):
 
     is_pinned = True
 
-    def __init__(
-        self, client: Client, names: Sequence[str], patience_s: float = WORKER_WAIT_S
-    ) -> None:
+    def __init__(self, client: Client, names: Sequence[str], policy: FaultPolicy) -> None:
         self._client = client
-        registry = WorkerRegistry(client, patience_s, names)
-        self._workers = {name: registry.workers_of(name) for name in names}
+        self._policy = policy
+        with Scope(policy):
+            self._registry = WorkerRegistry(client, policy.wait_for_workers_s, names)
 
     def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
         """Open a party's store on each of the party's workers, and return the dataset."""
@@ -92,10 +93,7 @@ class PartyWorkers(PartyReader):
                 f"its workers cannot read it: pass a path or URL that they can reach"
             )
         opened, shown = {}, without_secrets(store)
-        # A new worker may still be importing this package in another thread. Importing Zarr at the
-        # same time could see a partially initialised module, so we first wait for that import.
-        self._run_on(self._workers[party], pickle.loads, packed_function(int))
-        results = self._run_on(self._workers[party], open_dataset, store, storage_options)
+        results = self._run_on(party, open_dataset, store, storage_options)
         for address, result in results.items():
             if not isinstance(result, Dataset):
                 raise StoreError(
@@ -117,8 +115,7 @@ class PartyWorkers(PartyReader):
 
         A `DaskDMLError` is re-raised unchanged. Other exceptions are wrapped in a `StoreError`.
         """
-        worker = self._workers[party][0]
-        reply = self._run_on([worker], function, *arguments)[worker]
+        ((worker, reply),) = self._run_on(party, function, *arguments, max_workers=1).items()
         if isinstance(reply, DaskDMLError):
             raise reply
         if isinstance(reply, Exception):
@@ -140,16 +137,44 @@ class PartyWorkers(PartyReader):
             logger.warning("a party's new workers will not be used for predictions: %r", error)
         with dask.annotate(**{_ANNOTATION: party}):
             persisted: da.Array = self._client.persist(
-                array, workers=self._workers[party], allow_other_workers=False
+                array, workers=self._registry.workers_of(party), allow_other_workers=False
             )
         return persisted
 
     def _run_on(
-        self, workers: Sequence[str], function: Callable[..., Any], *arguments: Any
-    ) -> Mapping[str, Any]:
-        """Call a function in a thread on each worker, and return each result or exception."""
-        with claim_cluster(self._client):
-            results: Mapping[str, Any] = self._client.run(
-                asyncio.to_thread, function, *arguments, workers=list(workers), on_error="return"
-            )
-        return results
+        self,
+        party: str,
+        function: Callable[..., Any],
+        *arguments: Any,
+        max_workers: int | None = None,
+    ) -> dict[str, Any]:
+        """Call a function in a thread on a party's workers, and return each result or exception.
+
+        Workers that are lost meanwhile are left out. If all are, the call is repeated on others.
+        """
+        client = self._client
+        with Scope(self._policy), using_cluster(client), claim_cluster(client):
+            for _ in range(1 + self._policy.retries):
+                wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
+                workers = self._registry.workers_of(party)[:max_workers]
+                run = partial(client.run, asyncio.to_thread, workers=workers, on_error="return")
+                # A new worker may still be importing this package in another thread. Importing Zarr
+                # at the same time could see a partially initialised module, so we wait for that.
+                ready = _drop_lost(run(pickle.loads, packed_function(int)))
+                if ready and (replies := _drop_lost(run(function, *arguments, workers=[*ready]))):
+                    return replies
+        raise ClusterError(
+            f"the workers of party {party!r} were lost {1 + self._policy.retries} times while they "
+            f"read its store (FaultPolicy(retries=...)), last {', '.join(workers)}: check their "
+            "logs, and whether the party's ids fit into their memory"
+        )
+
+
+def _drop_lost(replies: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove the errors by which Dask says that it has no connection to a worker."""
+
+    def is_lost(worker: str, reply: object) -> bool:
+        is_unreachable = isinstance(reply, OSError) and f"connect to {worker}" in str(reply)
+        return is_unreachable or isinstance(reply, CommClosedError)
+
+    return {worker: reply for worker, reply in replies.items() if not is_lost(worker, reply)}

@@ -38,8 +38,8 @@ from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, attempt_of, block_of, keep_value
 from dask_dml._engine.query import ChainQuery, Query, ShardResult, Summable, TreeSum, count_bytes
 from dask_dml._supervision.client import require_connection, wait_in_loop
-from dask_dml._supervision.shortage import Shortage
-from dask_dml.errors import FitError
+from dask_dml._supervision.shortage import Shortage, ShortageTimer
+from dask_dml.errors import FitError, NoWorkersError
 
 if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor
@@ -53,6 +53,10 @@ _TASKS_S = 0.1
 _WORKERS_S = 0.5
 # The task that sums large results on the workers is tracked under this dummy `Attempt` key.
 _SUM: AttemptKey = (-1, 0)
+
+
+class RoundWithoutWorkersError(FitError, NoWorkersError):
+    """A fit has started, and then no worker could accept a task for too long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +121,7 @@ class ClusterRound(Generic[A]):
         self._seen: set[AttemptKey] = set()
         self._threads = executor.workers.threads
         self._checked_s = time.monotonic()
-        self._waiting_since_s: float | None = None
+        self._shortage_timer = ShortageTimer(executor.policy.wait_for_workers_s, executor.log.add)
         self._cause: BaseException | None = None
 
     @cached_property
@@ -378,9 +382,10 @@ class ClusterRound(Generic[A]):
         # either recover or be removed, so they are no reason to report a shortage of workers.
         is_paused = shortage is not None and shortage.kind == "workers-paused"
         if shortage is not None and not (is_paused and executor.workers.paused <= unavailable):
-            self._wait_for_workers(shortage, now_s)
+            self._time_shortage(shortage)
             return
-        self._waiting_since_s = None
+        # There are workers, but the tasks that compute the blocks may be restricted to others.
+        self._time_shortage(executor.monitor.fetch_shortage())
         for key, attempt in live.items():
             if blocks.is_stranded(attempt.blocks):
                 self._release([key])
@@ -394,19 +399,13 @@ class ClusterRound(Generic[A]):
             if at := blocks.get_blocking_worker(attempt.blocks, unavailable):
                 attempt.worker = at
 
-    def _wait_for_workers(self, shortage: Shortage, now_s: float) -> None:
+    def _time_shortage(self, shortage: Shortage | None) -> None:
         """Report once that the round is waiting for workers, and raise an error on timeout."""
-        limit_s = self._executor.policy.wait_for_workers_s
-        if self._waiting_since_s is None:
-            self._waiting_since_s = now_s
-            action = f"waiting for at most {limit_s:g} s: {shortage.advice}"
-            self._executor.log.report(shortage.kind, "", shortage.reason, action)
-        elif now_s - self._waiting_since_s > limit_s:
-            raise self._make_error(
-                f"{shortage.reason}, and nothing has changed for {limit_s:g} s "
-                f"(FaultPolicy(wait_for_workers_s=...)): {shortage.advice}, and fit again",
-                self._recovery.missing,
-            )
+        try:
+            self._shortage_timer.update(shortage)
+        except NoWorkersError as error:
+            failure = self._make_error(f"{error}, and fit again", self._recovery.missing)
+            raise RoundWithoutWorkersError(*failure.args) from None
 
     # -- tasks ------------------------------------------------------------------------------
 

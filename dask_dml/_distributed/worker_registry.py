@@ -23,6 +23,7 @@ from dask_dml._distributed.faults.worker_plugins import importer
 from dask_dml._supervision.client import require_synchronous
 from dask_dml._supervision.policy import Restriction
 from dask_dml._supervision.shortage import (
+    USABLE_STATUSES,
     WORKER_WAIT_S,
     Shortage,
     detect_shortage,
@@ -31,8 +32,6 @@ from dask_dml._supervision.shortage import (
 from dask_dml._utils.version import __version__
 from dask_dml.errors import NoWorkersError, WorkerPackageError
 
-# Statuses of workers that may be given work. A worker paused for memory is expected to resume.
-_USABLE_STATUSES = ("init", "running", "paused")
 # Seconds to wait for new workers to report their version of this package. Workers that take longer
 # join the job later, once they have replied.
 _ANSWER_S = 3.0
@@ -117,7 +116,7 @@ class WorkerRegistry:
             allowed = {a: w for a, w in workers if self.restriction.threads(a, w)}
             preferred = {a: w for a, w in allowed.items() if self.restriction.is_named(a, w)}
             self._usable = {
-                a: w for a, w in (preferred or allowed).items() if w["status"] in _USABLE_STATUSES
+                a: w for a, w in (preferred or allowed).items() if w["status"] in USABLE_STATUSES
             }
             # A version check fails if the worker is starting or leaving. Dropping the failed check
             # here causes it to be repeated.

@@ -253,9 +253,7 @@ class History:
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
         """Record the fault events that occurred in round ``number``."""
-        for fault in faults:
-            when = pd.Timestamp(fault.time_s, unit="s", tz="UTC")
-            self.faults.append({"when": when, "round": number, **fault.as_message()})
+        self.faults.extend(describe_fault(fault, number) for fault in faults)
 
     def frame(self) -> pd.DataFrame:
         """Return the history as a table with one row per round.
@@ -304,7 +302,18 @@ class History:
 
     def faults_frame(self) -> pd.DataFrame:
         """Return a table with one row per fault event. Round -1 means before the first round."""
-        return pd.DataFrame(self.faults, columns=list(FAULT_COLUMNS))
+        return tabulate_faults(self.faults)
+
+
+def describe_fault(fault: FaultEvent, round: int) -> dict[str, Any]:
+    """Return the row of ``faults_`` for an event."""
+    when = pd.Timestamp(fault.time_s, unit="s", tz="UTC")
+    return {"when": when, "round": round, **fault.as_message()}
+
+
+def tabulate_faults(rows: list[dict[str, Any]]) -> pd.DataFrame:
+    """Join the results of `describe_fault` into a table."""
+    return pd.DataFrame(rows, columns=list(FAULT_COLUMNS))
 
 
 @dataclass(frozen=True, slots=True)

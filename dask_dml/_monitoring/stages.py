@@ -26,6 +26,7 @@ from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import current_client, is_in_task
+from dask_dml._supervision.scope import Scope
 from dask_dml._utils.config import shows_progress_bars
 
 P = ParamSpec("P")
@@ -100,11 +101,11 @@ def track_call(
 
 
 def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
-    """Wrap a function so that its progress is reported as a single stage."""
+    """Wrap a function so that it runs in one scope, and its progress shows as a single stage."""
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with track_call(function) as current:
+        with Scope(), track_call(function) as current:
             current.begin(stage)
             return function(*args, **kwargs)
 

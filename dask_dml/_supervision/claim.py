@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 # Key prefix of the keep-alive tasks, which signal to the cluster that a job is running.
 KEEPALIVE_PREFIX = "dml-under-way-"
 # No worker provides this Dask resource, so a task that requires it stays pending forever.
-_UNAVAILABLE_RESOURCE = "dml-nowhere"
+UNAVAILABLE_RESOURCE = "dml-nowhere"
 
 
 def submit_keepalive(client: Any) -> Any:
@@ -37,7 +37,7 @@ def submit_keepalive(client: Any) -> Any:
     """
     require_synchronous(client)
     key = (f"{KEEPALIVE_PREFIX}{uuid.uuid4().hex[:12]}", 0)
-    submit = partial(client.submit, int, key=key, resources={_UNAVAILABLE_RESOURCE: 1}, pure=False)
+    submit = partial(client.submit, int, key=key, resources={UNAVAILABLE_RESOURCE: 1}, pure=False)
     return Context().run(submit)  # An empty context ignores the caller's dask.annotate.
 
 

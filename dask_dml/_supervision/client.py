@@ -8,20 +8,36 @@ keeps the futures in those frames, and hence their data, alive until the garbage
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Collection
 from concurrent.futures import CancelledError
+from concurrent.futures import Future as ThreadFuture
+from concurrent.futures import wait as wait_for_threads
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dask.base import get_scheduler
-from distributed import Client, Future, default_client, get_worker, wait
+from distributed import Client, Future, default_client, get_client, get_worker, wait
 
-from dask_dml._compat.distributed import client_of, in_loop, is_connected, using_client
+from dask_dml._compat.distributed import (
+    address_of,
+    call_scheduler,
+    client_of,
+    in_loop,
+    is_connected,
+    using_client,
+)
 from dask_dml.errors import ClusterError
 
-T = TypeVar("T")
+logger = logging.getLogger(__name__)
+
+# While a reply is awaited, the scheduler is pinged at this interval, in seconds.
+_PING_S = 1.0
+# A warning is logged once the scheduler has been silent for this many seconds.
+_SILENT_S = 10.0
 
 # The exceptions that a call to the scheduler may raise. Possible causes are that the scheduler
 # rejects plugins, lacks a package or is unreachable, or that the client is closed.
@@ -31,6 +47,10 @@ ASYNCHRONOUS = (
     "loop of an asynchronous one. Make the call in a thread, such as "
     "await asyncio.to_thread(model.fit, X, y), or use Client(..., asynchronous=False)"
 )
+
+
+class SilentSchedulerError(ClusterError):
+    """The scheduler has stopped answering, although its connection is not closed."""
 
 
 def current_client() -> Client | None:
@@ -52,6 +72,8 @@ def cluster_client() -> Any | None:
     try:
         scheduler = get_scheduler()
     except RuntimeError as error:
+        if is_in_task():  # A worker that started after the client has inherited its configuration.
+            return get_client()
         # Dask raises this error inside the event loop of an asynchronous client. We replace it with
         # one that tells the user what to do.
         raise ClusterError(ASYNCHRONOUS) from error
@@ -110,6 +132,51 @@ def require_connection(client: Client) -> None:
     """Raise an error if the client is disconnected, since Dask would otherwise wait forever."""
     if not is_connected(client):
         raise ConnectionError(f"Client is {client.status}, and has no connection to a scheduler")
+
+
+def wait_for_reply(
+    client: Client,
+    reply: ThreadFuture[Any],
+    silence_s: float,
+    on_ping: Callable[[], None] = lambda: None,
+) -> None:
+    """Wait for a request that may take any time, as long as the scheduler answers pings.
+
+    ``on_ping`` is called after each answer, and may raise to end the wait. Raises
+    `SilentSchedulerError` if there is no answer for ``silence_s`` seconds.
+    """
+    heard_s = time.monotonic()
+    is_logged = False
+    while not wait_for_threads([reply], _PING_S).done:
+        if client.status == "closed":
+            require_connection(client)
+        ping = in_loop(client, _ping(client))
+        wait_for_threads([reply, ping], min(_SILENT_S, silence_s), "FIRST_COMPLETED")
+        is_answered = not ping.cancel() and ping.result()
+        if reply.done():
+            return
+        if is_answered:
+            on_ping()
+            heard_s = time.monotonic()
+            continue
+        silent_s = time.monotonic() - heard_s
+        reason = f"the scheduler at {address_of(client)} has not answered for {silent_s:.0f} s"
+        if silent_s >= silence_s:
+            raise SilentSchedulerError(
+                f"{reason} (FaultPolicy(wait_for_workers_s=...)): check its process and the "
+                "network, or restart the cluster, and repeat the call"
+            )
+        if silent_s >= _SILENT_S and not is_logged:
+            is_logged = True
+            logger.warning("%s. Waiting for at most %g s", reason, silence_s)
+
+
+async def _ping(client: Client) -> bool:
+    try:
+        await call_scheduler(client, "echo", data=True)
+    except SCHEDULER_ERRORS:
+        return False
+    return True
 
 
 async def wait_in_loop(

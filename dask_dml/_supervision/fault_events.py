@@ -37,7 +37,7 @@ KINDS = {
     "worker-evicted": "a worker is dead and was removed from the cluster",
     "worker-restarted": "the nanny of an evicted worker was told to start a new one",
     "worker-draining": "a worker will soon be lost: its data is copied away, then it is retired",
-    "work-duplicated": "a straggling task was also given to another worker",
+    "work-duplicated": "a task of a slow, silent or paused worker was given to another worker",
     "work-resubmitted": "a task that failed because its worker died was submitted again",
     "blocks-placed": "blocks were moved: a worker is slow, unresponsive or differs in thread count",
     "poison-block": "several workers died while computing the same block: the fit was stopped",
@@ -98,6 +98,11 @@ class FaultEvent:
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
             raise ValueError(f"FaultEvent(kind={self.kind!r}) must be one of {', '.join(KINDS)}")
+
+    @property
+    def identity(self) -> tuple[float, str, str]:
+        """What tells this event from others, even after a fit has added details to it."""
+        return self.time_s, self.kind, self.worker
 
     def as_message(self) -> dict[str, Any]:
         """Convert the event to a dict that can be published on a topic or written to a file."""

@@ -8,7 +8,8 @@ import time
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
@@ -18,21 +19,30 @@ from distributed import Client
 from dask_dml._compat.distributed import (
     address_of,
     call_scheduler,
+    disconnect_from,
     dumps,
     in_loop,
     install_scheduler_plugin,
     is_connected,
     loads,
 )
-from dask_dml._supervision.client import SCHEDULER_ERRORS, import_on_scheduler, require_connection
+from dask_dml._supervision.client import (
+    SCHEDULER_ERRORS,
+    SilentSchedulerError,
+    import_on_scheduler,
+    require_connection,
+    wait_for_reply,
+)
 from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_fault
 from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._supervision.shortage import Shortage, fetch_shortage
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
 _PLUGIN_MODULE = "dask_dml._distributed.faults.scheduler_plugin"
+_CLOSE_S = 5.0
 _LOSSES = ("worker-lost", "worker-left", "worker-evicted")
 # Kinds of events that delay a round.
 _COSTLY = (*_LOSSES, "worker-suspected", "work-duplicated")
@@ -60,11 +70,12 @@ class FaultReport:
 
 
 class MonitorClient:
-    """Registers a fit with the scheduler's fault monitor, and receives the monitor's events.
+    """Registers a run, which is a fit or a `Scope`, with the fault monitor, and gets its events.
 
-    If the scheduler rejects the monitor plugin, a `FaultMonitorWarning` is issued and the fit
-    continues unmonitored. The same warning is issued if a part of the monitor fails later. Workers
-    excluded by ``restriction`` are not watched.
+    If the scheduler rejects the monitor plugin, the run continues unmonitored; see
+    `warn_of_refusal`. A `FaultMonitorWarning` is issued if a part of the monitor fails. Workers
+    excluded by ``restriction`` are not watched. The run's policy overrides those of
+    ``enclosing_runs``. ``on_event`` is called with every event, possibly in another thread.
     """
 
     def __init__(
@@ -73,22 +84,29 @@ class MonitorClient:
         policy: FaultPolicy,
         run_id: str,
         restriction: Restriction | None = None,
+        enclosing_runs: Sequence[str] = (),
+        on_event: Callable[[FaultEvent], None] = lambda event: None,
     ) -> None:
-        self._client = client
-        self._run_id = run_id
-        self._restriction = restriction or Restriction()
+        self.client = client
+        self.run_id = run_id
+        self.restriction = restriction or Restriction()
+        self._policy = policy
+        self._enclosing_runs = tuple(enclosing_runs)
+        self._on_event = on_event
         self._reports: deque[FaultReport] = deque()
         # Workers that must not be given tasks, because they are unresponsive or about to be lost.
         self.unavailable: frozenset[str] = frozenset()
         # Maps each worker that has died at its memory limit to that limit, in bytes. A worker may
         # appear here shortly before or after its loss is reported.
         self.out_of_memory: Mapping[str, int] = {}
+        self.has_workers = False  # whether some worker was running at the monitor's last message
         self.is_watching = False
+        self._refusal = ""  # the scheduler's error, if it has rejected the monitor
         # The consequences of monitor failures that the user has already been warned about. Many
         # workers may fail in the same way, and one warning is enough.
         self._warned_effects: set[str] = set()
         if policy.monitor:
-            self._open(policy)
+            self._open()
 
     def __enter__(self) -> Self:
         return self
@@ -107,6 +125,47 @@ class MonitorClient:
             if report.event.kind == "monitor-failed":
                 self._warn_of_failure(report.event)
         return reports
+
+    def warn_of_refusal(self) -> None:
+        """Issue a warning and an event if the scheduler has rejected the monitor."""
+        if not self._refusal:
+            return
+        where = address_of(self.client)
+        evidence = f"the scheduler at {where} does not watch the workers ({self._refusal})"
+        event = FaultEvent(
+            time.time(), "monitor-refused", "", evidence, "Dask's own recovery alone",
+            run=self.run_id,
+        )  # fmt: skip
+        self._reports.append(FaultReport(event))
+        self._on_event(event)
+        warnings.warn(
+            f"{evidence}. Continuing with Dask's own recovery: a hung or unreachable worker "
+            "stalls it until distributed.scheduler.worker-ttl (5 minutes), workers are not drained "
+            "before they are lost, and blocks that exist only in the cluster's memory are not "
+            f"recomputed elsewhere. Install dask_dml {__version__} on the scheduler and allow "
+            "plugins, or pass FaultPolicy(monitor=False) to Runtime or supervise.",
+            FaultMonitorWarning,
+            stacklevel=2,
+        )
+
+    def warn_of_failures(self) -> None:
+        """Warn if a part of the monitor has failed, and leave the reports for `take_reports`."""
+        for report in self._reports.copy():
+            if report.event.kind == "monitor-failed":
+                self._warn_of_failure(report.event)
+
+    def fetch_shortage(self) -> Shortage | None:
+        """Return the reason why no worker can make progress on this client's tasks, if any."""
+        if not self.is_watching:
+            return fetch_shortage(self.client)
+        try:
+            reply = self.ask("dml_shortage")
+        except SilentSchedulerError:
+            raise
+        except ClusterError:
+            self._open()  # The monitor has dropped the run while the client was disconnected.
+            return None
+        return Shortage(*reply) if reply else None
 
     def recipe(self, keys: Iterable[Hashable]) -> dict[Any, Mapping[Any, Any]]:
         """Fetch from the scheduler the task graphs that recompute the given keys.
@@ -130,10 +189,11 @@ class MonitorClient:
     def publish(self, event: FaultEvent) -> None:
         """Log a fault event of this fit, and publish it as a Dask event that users can follow."""
         log_fault(event)
+        self._on_event(event)
         try:
-            self._client.log_event(TOPIC, event.as_message())
+            self.client.log_event(TOPIC, event.as_message())
         except SCHEDULER_ERRORS as error:
-            logger.info("event %s of run %s not published: %r", event.kind, self._run_id, error)
+            logger.info("event %s of run %s not published: %r", event.kind, self.run_id, error)
 
     def receive(self, message: Mapping[str, Any]) -> None:
         """Handle an event from the scheduler. This runs in the client's event loop thread."""
@@ -141,66 +201,81 @@ class MonitorClient:
         # unavailable worker without the event that explains it.
         names = {each.name for each in fields(FaultReport)} & message.keys()
         loss = {name: message[name] for name in names}
-        self._reports.append(FaultReport(FaultEvent.from_message(message), **loss))
+        event = FaultEvent.from_message(message)
+        self._on_event(event)
+        self._reports.append(FaultReport(event, **loss))
+        self.has_workers = message["has_workers"]
+        if event.kind == "worker-evicted":
+            disconnect_from(self.client, event.worker)
         self.unavailable = frozenset(message["unavailable"])
         if limit_bytes := message.get("memory_limit_bytes"):
             self.out_of_memory = {**self.out_of_memory, message["worker"]: limit_bytes}
 
-    def close(self) -> None:
-        """Unregister this fit from the monitor. This is safe to call more than once."""
+    def close(self, limit_s: float = _CLOSE_S) -> None:
+        """Unregister this run, waiting at most ``limit_s`` for it. This may be called again."""
         if not self.is_watching:
             return
         self.is_watching = False
-        _monitors_of(self._client).discard(self)
-        if not is_connected(self._client):
-            return  # The scheduler unregisters the fits of a disconnected client automatically.
-        try:
-            self.ask("dml_unwatch")
-        except (ClusterError, *SCHEDULER_ERRORS) as error:
-            logger.info("run %s could not be unregistered: %r", self._run_id, error)
+        _monitors_of(self.client).discard(self)
+        # The scheduler unregisters the runs of a disconnected client by itself.
+        if is_connected(self.client):
+            wait([in_loop(self.client, self._unregister())], limit_s)
 
-    def ask(self, request: str, limit_s: float | None = None, **message: Any) -> Any:
+    async def _unregister(self) -> None:
+        try:
+            await call_scheduler(self.client, "dml_unwatch", run=self.run_id)
+        except (ClusterError, *SCHEDULER_ERRORS) as error:
+            logger.info("run %s could not be unregistered: %r", self.run_id, error)
+
+    def ask(self, request: str, silence_s: float | None = None, **message: Any) -> Any:
         """Call a handler of the scheduler's fault monitor on behalf of this run.
 
-        Raises `ClusterError` if the monitor rejects the request or is no longer installed, and
-        `TimeoutError` if it does not reply within ``limit_s`` seconds.
+        Raises `ClusterError` if the monitor rejects the request or is no longer installed, or if
+        the scheduler is silent for ``silence_s`` seconds, by default as long as the policy allows.
         """
-        require_connection(self._client)
-        call = call_scheduler(self._client, request, run=self._run_id, **message)
-        future = in_loop(self._client, call)
+        require_connection(self.client)
+        call = call_scheduler(self.client, request, run=self.run_id, **message)
+        future = in_loop(self.client, call)
         try:
-            reply = future.result(limit_s)
+            wait_for_reply(self.client, future, silence_s or self._policy.scheduler_silence_s)
+            reply = future.result()
         finally:
             # This cancels the request after a timeout, and also after Ctrl-C.
             future.cancel()
         if reply is None:
             raise ClusterError(
-                f"run {self._run_id} asked the scheduler's fault monitor for {request}, but the "
+                f"run {self.run_id} asked the scheduler's fault monitor for {request}, but the "
                 "monitor is not running: it shuts down when no fit has needed it for a while"
             )
         return reply
 
-    def _open(self, policy: FaultPolicy) -> None:
-        monitors = _monitors_of(self._client)
+    def _open(self) -> None:
+        monitors = _monitors_of(self.client)
         monitors.add(self)
+        self.is_watching = True
         try:
             try:
-                self._start(policy)
+                self._start()
+            except SilentSchedulerError:
+                raise
             except ClusterError:
                 # An earlier fit's plugin may have removed itself just as we tried to reuse it.
-                self._start(policy)
+                self._start()
+        except (KeyboardInterrupt, SilentSchedulerError):
+            self.close(limit_s=0.0)  # The scheduler may have registered the run.
+            raise
         except (ClusterError, *SCHEDULER_ERRORS) as error:
             monitors.discard(self)
-            self._warn_of_refusal(error)
-        else:
-            self.is_watching = True
+            self.is_watching = False
+            self._refusal = f"{type(error).__name__}: {error}"
+            logger.info("the scheduler does not watch run %s: %s", self.run_id, self._refusal)
 
-    def _start(self, policy: FaultPolicy) -> None:
+    def _start(self) -> None:
         # This is a no-op if the scheduler already has a plugin of this name.
-        install_scheduler_plugin(self._client, _PLUGIN_MODULE, "FaultMonitor")
-        demands = dumps((policy, self._restriction))
-        unavailable, failures = self.ask(
-            "dml_watch", client=self._client.id, version=__version__, demands=demands
+        install_scheduler_plugin(self.client, _PLUGIN_MODULE, "FaultMonitor")
+        demands = dumps((self._policy, self.restriction, self._enclosing_runs))
+        unavailable, self.has_workers, failures = self.ask(
+            "dml_watch", client=self.client.id, version=__version__, demands=demands
         )
         self._reports.extend(FaultReport(FaultEvent.from_message(each)) for each in failures)
         self.unavailable = frozenset(unavailable)
@@ -216,25 +291,6 @@ class MonitorClient:
             "compare the installed versions, and please report this error.",
             FaultMonitorWarning,
             stacklevel=2,
-        )
-
-    def _warn_of_refusal(self, error: Exception) -> None:
-        where = address_of(self._client)
-        reason = f"{type(error).__name__}: {error}"
-        evidence = f"the scheduler at {where} does not watch the workers ({reason})"
-        event = FaultEvent(
-            time.time(), "monitor-refused", "", evidence, "Dask's own recovery alone",
-            run=self._run_id,
-        )  # fmt: skip
-        self._reports.append(FaultReport(event))
-        warnings.warn(
-            f"{evidence}. The fit continues with Dask's own recovery: a hung or unreachable worker "
-            "stalls it until distributed.scheduler.worker-ttl (5 minutes), workers are not drained "
-            "before they are lost, and blocks that exist only in the cluster's memory are not "
-            f"recomputed elsewhere. Install dask_dml {__version__} on the scheduler and allow "
-            "plugins, or pass FaultPolicy(monitor=False).",
-            FaultMonitorWarning,
-            stacklevel=4,
         )
 
 
@@ -282,9 +338,11 @@ class FaultLog:
         self, kind: str, worker: str, evidence: str, action: str, recomputed_blocks: int = 0
     ) -> None:
         """Add an event detected by the fit itself, and publish it on the cluster."""
-        event = FaultEvent(
-            time.time(), kind, worker, evidence, action, 0.0, recomputed_blocks, self._run_id
-        )
+        self.add(FaultEvent(time.time(), kind, worker, evidence, action, 0.0, recomputed_blocks))
+
+    def add(self, event: FaultEvent) -> None:
+        """Add an event as one of this run, and publish it on the cluster."""
+        event = replace(event, run=self._run_id)
         self._events.append(event)
         self._monitor.publish(event)
 

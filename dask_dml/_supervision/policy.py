@@ -57,7 +57,8 @@ class FaultPolicy:
     replicas : int
         Number of copies to keep of data sent with `Client.scatter`, which Dask cannot recompute.
     wait_for_workers_s : float
-        Seconds that a fit waits if the cluster has no workers or all of them are paused.
+        Seconds that a call waits if the cluster has no workers or all of them are paused. It waits
+        as long for a scheduler that does not answer, but at least `unreachable_s`.
 
     Raises
     ------
@@ -130,6 +131,11 @@ class FaultPolicy:
 
     def _format_error(self, name: str, expected: str) -> str:
         return f"FaultPolicy({name}=...) must be {expected}, got {getattr(self, name)!r}"
+
+    @property
+    def scheduler_silence_s(self) -> float:
+        """Seconds after which a call gives up on a scheduler that does not answer."""
+        return max(self.wait_for_workers_s, self.unreachable_s)
 
     def most_patient(self, other: FaultPolicy) -> FaultPolicy:
         """Combine the policies of two fits on one cluster, using the more lenient thresholds.

@@ -1,40 +1,258 @@
-"""The scope in which a computation uses a cluster."""
+"""The supervised scope, which surrounds everything that this package computes on a cluster.
+
+A scope gives two things to the code inside it:
+
+- The scheduler's fault monitor watches the workers, and has the work of lost ones redone.
+- Every blocking call of the Dask client has a deadline. It ends with an error if no worker can
+  make progress, or the scheduler is silent, for `FaultPolicy.wait_for_workers_s`.
+
+Public calls open a `Scope`, which costs nothing until the cluster is used. Each pass over the data
+opens one too, through `using_cluster`, so that no route is left out. Nested scopes with equal
+policies share one registration with the monitor. A scope belongs to its thread's context.
+"""
 
 from __future__ import annotations
 
+import threading
+import time
+import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from itertools import takewhile
+from typing import Any, NamedTuple, Self
+
+from distributed import Client
 
 from dask_dml._compat.distributed import (
-    address_of,
-    fetch_workers,
+    Wait,
+    intercept_waits,
+    is_connected,
+    keep_planned_workers,
     run_without_waiting,
 )
 from dask_dml._supervision.claim import submit_keepalive
 from dask_dml._supervision.client import (
     cluster_client,
+    current_client,
     make_interrupt_guard,
+    wait_for_reply,
 )
-from dask_dml._supervision.shortage import WORKER_WAIT_S, detect_shortage, wait_for_workers
+from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._supervision.monitor_client import MonitorClient
+from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._supervision.shortage import ShortageTimer, fetch_shortage, wait_for_workers
+from dask_dml.errors import IncompatibleError, NoWorkersError
+
+_DEFAULT_POLICY = FaultPolicy()
+
+_scope: ContextVar[Scope | None] = ContextVar("scope", default=None)
+# Whether the scope itself is talking to the scheduler. Such a wait needs no workers.
+_is_checking: ContextVar[bool] = ContextVar("is_checking", default=False)
+
+
+class RecordedFault(NamedTuple):
+    """A fault event, and the training round in which it occurred, or -1 outside of training."""
+
+    event: FaultEvent
+    round: int
+
+
+class Scope:
+    """A context in which computations on a cluster are supervised; see the module docstring.
+
+    - ``policy``: by default, that of the enclosing scope.
+    - ``owner``: the estimator whose method is running, if any.
+    """
+
+    def __init__(self, policy: FaultPolicy | None = None, owner: object = None) -> None:
+        self.policy = policy or current_policy()
+        self._outer = _current_scope()
+        # Dask's asyncio tasks hold on to their context, so a reference would keep a model alive.
+        self._owner_id = None if owner is None else id(owner)
+        self._started_s = time.monotonic()
+        self._monitors: list[MonitorClient] = []
+        self._resources = ExitStack()
+        self._lock = threading.Lock()  # the threads of a search share its scope
+        self._is_closed = False
+        # Nested scopes write to one log, of which each sees the part from its own lifetime.
+        self._log: dict[tuple[float, str, str], RecordedFault] = (
+            {} if self._outer is None else self._outer._log
+        )
+        self._own_faults = slice(len(self._log), None)
+        # The message of a `NoWorkersError` that has ended a nested scope.
+        self._failure = ""
+
+    def __enter__(self) -> Self:
+        if self._outer is not None and self._outer._failure:
+            raise NoWorkersError(self._outer._failure)
+        if (client := current_client()) is not None:
+            intercept_waits(client, _choose_wait)
+        _scope.set(self)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            with _checking():
+                self._resources.close()
+        finally:
+            self._is_closed = True
+            self._monitors = []
+            self._own_faults = slice(self._own_faults.start, len(self._log))
+            _scope.set(_current_scope())  # That is now the nearest scope that is still open.
+        self._pass_on_failure(error)
+
+    def _pass_on_failure(self, error: BaseException | None) -> None:
+        """Tell the enclosing scope of a `NoWorkersError`, and raise one that was swallowed."""
+        is_reported = isinstance(error, NoWorkersError)
+        failure = str(error) if is_reported else self._failure
+        if failure and self._outer is not None:
+            self._outer.give_up(failure)
+        is_interrupted = not isinstance(error, Exception | None)
+        if failure and not (is_reported or is_interrupted):
+            raise NoWorkersError(failure)
+
+    def give_up(self, message: str) -> None:
+        """Make the whole call end with `NoWorkersError`, even if a part of it catches that error.
+
+        A search would otherwise score the candidate as NaN, and wait again for the next one.
+        """
+        self._failure = message
+
+    @property
+    def age_s(self) -> float:
+        """The seconds since the outermost call on an estimator, such as a search, began."""
+        calls = [scope for scope in self._outwards() if scope._owner_id is not None]
+        return time.monotonic() - min(scope._started_s for scope in (self, *calls))
+
+    def list_faults(self) -> list[RecordedFault]:
+        """Return the fault events since this scope was opened."""
+        return [*self._log.values()][self._own_faults]
+
+    def list_owners_faults(self) -> list[RecordedFault]:
+        """Return the fault events since the outermost call of this scope's owner began."""
+        *_, call = (scope for scope in self._outwards() if scope._owner_id == self._owner_id)
+        return call.list_faults()
+
+    def record(self, event: FaultEvent) -> None:
+        """Add an event, unless another monitor of these scopes has reported it already."""
+        self._log.setdefault(event.identity, RecordedFault(event, -1))
+
+    def record_round(self, events: tuple[FaultEvent, ...], number: int) -> None:
+        """Replace events by the versions of a training round, which also say what they cost."""
+        for event in events:
+            self._log[event.identity] = RecordedFault(event, number)
+
+    def watch(self, client: Client) -> MonitorClient:
+        """Have a client's cluster watched, until the outermost scope with this policy ends."""
+        restriction = Restriction()
+        # An annotation that is a function may choose any worker.
+        with suppress(IncompatibleError):
+            restriction = Restriction.current()
+        sufficient = (restriction, Restriction())
+        alike = [*takewhile(lambda scope: scope.policy == self.policy, self._outwards())]
+        holder = alike[-1]
+        with holder._lock:
+            for scope in alike:
+                for monitor in scope._monitors:
+                    if monitor.client is client and monitor.restriction in sufficient:
+                        return monitor
+            holder._resources.callback(submit_keepalive(client).release)
+            holder._resources.enter_context(keep_planned_workers(client))
+            run_without_waiting(client, make_interrupt_guard())
+            return holder.open_monitor(client, uuid.uuid4().hex[:12], restriction)
+
+    def open_monitor(self, client: Client, run_id: str, restriction: Restriction) -> MonitorClient:
+        """Register a run with the fault monitor, until this scope ends."""
+        intercept_waits(client, _choose_wait)
+        monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
+        enclosing = [monitor for monitor in monitors if monitor.client is client]
+        with _checking():
+            monitor = MonitorClient(
+                client,
+                self.policy,
+                run_id,
+                restriction,
+                enclosing_runs=[each.run_id for each in enclosing],
+                on_event=self.record,
+            )
+        self._resources.callback(monitor.close, limit_s=0.0)
+        self._monitors.append(monitor)
+        return monitor
+
+    def wait(self, client: Client, reply: Future[Any]) -> None:
+        """Wait for a blocking call of a client, as long as the cluster can make progress."""
+        timer = ShortageTimer(
+            self.policy.wait_for_workers_s,
+            report=lambda event: self.watch(client).publish(event),
+        )
+
+        def check_workers() -> None:
+            if _is_checking.get() or not is_connected(client):
+                return
+            # If the connection breaks just now, the call that is waiting will report it.
+            with _checking(), suppress(OSError):
+                monitor = self.watch(client)
+                monitor.warn_of_failures()
+                timer.update(monitor.fetch_shortage())
+
+        wait_for_reply(client, reply, self.policy.scheduler_silence_s, check_workers)
+
+    def _outwards(self) -> Iterator[Scope]:
+        """Yield this scope and the enclosing ones, as far as they are still open."""
+        scope: Scope | None = self
+        while scope is not None:
+            if not scope._is_closed:
+                yield scope
+            scope = scope._outer
+
+
+def _current_scope() -> Scope | None:
+    # A copy of a context can outlive the scopes in it.
+    scope = _scope.get()
+    return None if scope is None else next(scope._outwards(), None)
+
+
+def current_policy() -> FaultPolicy:
+    """Return the policy of the enclosing scope, or the default one."""
+    scope = _current_scope()
+    return _DEFAULT_POLICY if scope is None else scope.policy
+
+
+def _choose_wait() -> Wait | None:
+    scope = _current_scope()
+    return None if scope is None else scope.wait
 
 
 @contextmanager
-def using_cluster(client: Any = None, limit_s: float = WORKER_WAIT_S) -> Iterator[Any | None]:
-    """Wait until a cluster has workers, and mark it as busy inside this context.
+def _checking() -> Iterator[None]:
+    token = _is_checking.set(True)
+    try:
+        yield
+    finally:
+        _is_checking.reset(token)
+
+
+@contextmanager
+def using_cluster(client: Client | None = None) -> Iterator[Client | None]:
+    """Open a scope, have the cluster watched, and wait until it has workers.
 
     Yields ``client``, which defaults to the current one, or None if Dask computes in this process.
-    Raises NoWorkersError if no worker could accept a task within ``limit_s`` seconds.
+    Raises NoWorkersError if no worker can accept a task in time.
     """
     client = client or cluster_client()
     if client is None:
         yield None
         return
-    keepalive = submit_keepalive(client)
-    try:
-        address = address_of(client)
-        wait_for_workers(client, lambda: detect_shortage(fetch_workers(client), address), limit_s)
-        run_without_waiting(client, make_interrupt_guard())
+    with Scope() as scope:
+        monitor = scope.watch(client)
+        if not monitor.has_workers:
+            wait_for_workers(
+                client,
+                partial(fetch_shortage, client),
+                scope.policy.wait_for_workers_s,
+                scope.record,
+            )
         yield client
-    finally:
-        keepalive.release()

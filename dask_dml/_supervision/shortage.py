@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import dask
+from distributed import Client
 
+from dask_dml._compat.distributed import address_of, fetch_workers
 from dask_dml._supervision.claim import submit_keepalive
+from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.errors import NoWorkersError
 
 logger = logging.getLogger(__name__)
@@ -17,6 +21,8 @@ logger = logging.getLogger(__name__)
 # Default number of seconds to wait for workers; FaultPolicy(wait_for_workers_s=...) overrides it.
 WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
+# Statuses of workers that may be given work. A worker paused for memory is expected to resume.
+USABLE_STATUSES = ("init", "running", "paused")
 # When all workers are paused, the error message suggests a memory_limit at which they would use
 # this fraction of their memory. That is well below the 80 % at which Dask pauses a worker.
 _TARGET_MEMORY_FRACTION = 0.5
@@ -41,6 +47,7 @@ def detect_shortage(
     ``workers`` is the result of `fetch_workers`, ``scheduler`` is the address to show in the
     message, and ``data_bytes`` is the total size of the data that the workers must hold.
     """
+    workers = {at: each for at, each in workers.items() if each["status"] in USABLE_STATUSES}
     if not workers:
         advice = "start some (cluster.scale(2))"
         return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
@@ -58,7 +65,8 @@ def detect_shortage(
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "
         f"take more than {pause_fraction:.0%} of their memory limit: {_megabytes(max(used))} of "
         f"{_megabytes(min(limits))}",
-        f"start workers with memory_limit={_megabytes(needed)!r} or more each, or free memory",
+        "unless you can free memory, they are too small: start workers with "
+        f"memory_limit={_megabytes(needed)!r} or more each",
     )
 
 
@@ -66,8 +74,44 @@ def _megabytes(nbytes: float) -> str:
     return f"{nbytes / 1e6:.0f} MB"
 
 
+def fetch_shortage(client: Client) -> Shortage | None:
+    """Ask the scheduler for its workers, and apply `detect_shortage`."""
+    return detect_shortage(fetch_workers(client), address_of(client))
+
+
+class ShortageTimer:
+    """Reports a shortage of workers when it begins, and raises an error if it lasts too long."""
+
+    def __init__(self, limit_s: float, report: Callable[[FaultEvent], None]) -> None:
+        self._limit_s = limit_s
+        self._report = report
+        self._deadline_s = math.inf
+        self._reported_kind = ""
+
+    def update(self, shortage: Shortage | None) -> None:
+        """Take the latest state of the cluster. Raises `NoWorkersError` once the time is up."""
+        if shortage is None:
+            self._deadline_s = math.inf
+            self._reported_kind = ""
+            return
+        now_s = time.monotonic()
+        self._deadline_s = min(self._deadline_s, now_s + self._limit_s)
+        if shortage.kind != self._reported_kind:
+            self._reported_kind = shortage.kind
+            action = f"waiting for at most {self._limit_s:g} s: {shortage.advice}"
+            self._report(FaultEvent(time.time(), shortage.kind, "", shortage.reason, action))
+        if now_s > self._deadline_s:
+            raise NoWorkersError(
+                f"{shortage.reason}, and it has been so for {self._limit_s:g} s "
+                f"(FaultPolicy(wait_for_workers_s=...)): {shortage.advice}"
+            )
+
+
 def wait_for_workers(
-    client: Any, detect: Callable[[], Shortage | None], limit_s: float = WORKER_WAIT_S
+    client: Any,
+    detect: Callable[[], Shortage | None],
+    limit_s: float,
+    on_event: Callable[[FaultEvent], None] = lambda event: None,
 ) -> None:
     """Wait until a worker can accept tasks, and log the reason for waiting.
 
@@ -76,20 +120,16 @@ def wait_for_workers(
     shortage = detect()
     if shortage is None:
         return
-    end_s, logged = time.monotonic() + limit_s, ""
+
+    def report(event: FaultEvent) -> None:
+        logger.warning("%s. %s%s", event.evidence, event.action[0].upper(), event.action[1:])
+        on_event(event)
+
+    timer = ShortageTimer(limit_s, report)
     keepalive = submit_keepalive(client)
     try:
         while shortage is not None:
-            if shortage.kind != logged:
-                logged = shortage.kind
-                logger.warning(
-                    "%s. Waiting for at most %g s: %s", shortage.reason, limit_s, shortage.advice
-                )
-            if time.monotonic() > end_s:
-                raise NoWorkersError(
-                    f"{shortage.reason}, and it has been so for {limit_s:g} s "
-                    f"(FaultPolicy(wait_for_workers_s=...)): {shortage.advice}"
-                )
+            timer.update(shortage)
             time.sleep(_POLL_S)
             shortage = detect()
     finally:

@@ -17,6 +17,7 @@ from sklearn.utils import check_random_state, check_scalar
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.set_output import RowTransformer
+from dask_dml._base.supervision import supervised
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
@@ -171,6 +172,7 @@ class KMeans(
         measure = partial(_compute_distances, centers=centers, names=names, dtype=dtype)
         return self._map_rows(measure, X, dtype, len(centers))
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
         check_is_fitted(self)

@@ -26,8 +26,9 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import Storable, get_object_state
-from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks
+from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._base.set_output import RowTransformer
+from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
 from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
@@ -294,7 +295,7 @@ class Estimator(FitsNearWorkers, Storable):
     # -- running ----------------------------------------------------------------------------
 
     def _runtime(self) -> Runtime:
-        return Runtime() if self.runtime is None else self.runtime
+        return default_runtime() if self.runtime is None else self.runtime
 
     @property
     def _max_iter(self) -> int:
@@ -327,6 +328,7 @@ class Estimator(FitsNearWorkers, Storable):
         tol: float | None = getattr(self, "tol", None)
         limits = self._max_iter, -math.inf if tol is None else tol
         with ExitStack() as opened:
+            scope = opened.enter_context(open_scope(self))
             call = opened.enter_context(self._track_call(is_fit))
             call.begin("reading the rows")
             source, history = rows.source(self), call.history
@@ -338,6 +340,8 @@ class Estimator(FitsNearWorkers, Storable):
             elif is_fit:
                 checkpoints = self._open_replica(source, history)
             small = load_into_this_process(source) if self.runtime is None and may_fetch else None
+            # From here on, the executor reports the faults.
+            history.add_faults(tuple(fault.event for fault in scope.list_owners_faults()), -1)
             executor: Executor
             if small is None:
                 n_rounds = self._expected_rounds(source) if is_fit else 1

@@ -18,6 +18,7 @@ from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.set_output import RowTransformer, like_rows
+from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import map_rows, mean_of_rows
@@ -422,6 +423,7 @@ class PCA(_Decomposition):
         measure = partial(_score_rows, project, np.append(precisions, others), constant, dtype)
         return self._map_rows(measure, X, dtype)
 
+    @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
         scores, keep = self.score_samples(X), self._pin_to_parties(open_rows(X).X)

@@ -16,6 +16,7 @@ from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._data.columns.category_codes import (
@@ -409,6 +410,7 @@ class TreeEstimator(RunParameters, Estimator):
         """Return the function that turns raw predictions into predictions, and its output dtype."""
         return self._get_loss().inverse_link, np.float64
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Score the predictions for X against the true target.
 

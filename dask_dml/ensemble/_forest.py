@@ -10,14 +10,13 @@ from functools import partial
 from numbers import Integral, Real
 from typing import Any, ClassVar, Literal, Self
 
-import dask
 import dask.array as da
 import numpy as np
 from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.block_source import ArraySource, DaskSource
-from dask_dml._data.compute import sent_once_if_large
+from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary
@@ -255,7 +254,7 @@ class BaseForest(TreeEstimator):
                 stacklevel=5,
             )
         if callable(self.oob_score):
-            y, predicted = dask.compute(source.y, predictions)
+            y, predicted = compute(source.y, predictions)
             has_votes = ~np.isnan(predicted.reshape(len(y), -1)[:, 0])
             predicted = self.classes_[predicted.argmax(axis=1)] if n_classes else predicted
             self.oob_score_ = float(self.oob_score(y[has_votes], predicted[has_votes]))

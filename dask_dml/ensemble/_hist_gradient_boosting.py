@@ -20,6 +20,7 @@ from sklearn.base import is_classifier
 from sklearn.metrics import get_scorer, get_scorer_names
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.dask_frames import as_predictions
@@ -516,6 +517,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         check_is_fitted(self)
         return as_predictions(self._map_raw_predictions(X, *self._prediction(), 0, offset), self)
 
+    @supervised
     def score(
         self, X: Any, y: Any = None, sample_weight: Any = None, *, offset: Any = None
     ) -> float:

@@ -25,6 +25,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
+from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
     check_vocabulary,
     get_tfidf_transformer,
@@ -174,6 +175,8 @@ class _WordCounter(_Vectorizer):
     """Base class for vectorizers that learn the vocabulary of lazy documents in one pass."""
 
     _has_weights = False
+
+    inverse_transform = supervised(sklearn_text.CountVectorizer.inverse_transform)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
         words = documents.surrogate

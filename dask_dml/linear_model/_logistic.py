@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
+from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
@@ -396,6 +397,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         n_iter = int(state.joint.n_iter.max())
         return KnownMinimum(SolverState(point, np.nan, np.nan, n_iter, state.reason))
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Score the predictions with the metric named by `scoring`.
 

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.supervision import supervised
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import LazyRows, map_rows, mark_federated, mean_of_rows
@@ -115,6 +116,7 @@ class FittedLinearModel(Estimator):
         joined = _join_contributions(contributions, add, dtype, across)
         return mark_federated(site.pin(rows.dataset.target_party.name, joined))
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy, R2 or D2 score of the predictions.
 

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
 
+from dask_dml._base.supervision import supervised
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.join import JoinedRows
@@ -18,6 +19,7 @@ from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns
 from dask_dml.metrics._summary import finish_metrics, sum_metrics
 
 
+@supervised
 def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> dict[str, float]:
     """Compute all the common metrics of a fitted model in one pass over the data.
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import reprlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
@@ -22,7 +23,6 @@ from contextlib import ExitStack
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from typing import Any
-from uuid import uuid4
 
 import dask
 import numpy as np
@@ -54,6 +54,7 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
+from dask_dml._data.compute import key_about
 from dask_dml._data.dask_frames import unchanged
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.packing import pack_call
@@ -135,6 +136,11 @@ class _Fit:
     def parameters(self) -> dict[str, Any]:
         """The candidate's hyperparameters, which are empty in plain cross-validation."""
         return self.options["parameters"] or {}
+
+    @property
+    def name(self) -> str:
+        """A short description of the candidate, for error messages."""
+        return f"the fit of {type(self.estimator).__name__} with {reprlib.repr(self.parameters)}"
 
     @property
     def split(self) -> Split:
@@ -365,16 +371,18 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
             return
         shared: dict[int, Future[Any]] = {}
 
-        def submit(name: str, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
+        def submit(key: Hashable, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
             call = pack_call(function, arguments, Future)
-            future: Future[Any] = client.submit(*call, key=f"{name}-{uuid4().hex}", pure=False)
+            future: Future[Any] = client.submit(*call, key=key, pure=False)
             stack.callback(future.release)
             return future
 
         def share(value: Any) -> Any:
             """Send a value that many fits need only once, as a task that Dask can repeat."""
             if id(value) not in shared:
-                shared[id(value)] = submit("search-data", unchanged, value)
+                shared[id(value)] = submit(
+                    key_about("search-data", "the data of the search"), unchanged, value
+                )
             return shared[id(value)]
 
         numbers = {}
@@ -384,13 +392,16 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
                 for number, fit in enumerate(fits):
                     large = {name: share(fit.options[name]) for name in _LARGE_OPTIONS}
                     sent = _Fit(fit.estimator, share(fit.X), share(fit.y), fit.options | large)
-                    numbers[submit("search-fit", _run_in_task, sent, get_config())] = number
+                    key = key_about("search-fit", fit.name)
+                    numbers[submit(key, _run_in_task, sent, get_config())] = number
             except (pickle.PicklingError, TypeError) as error:
                 logger.warning(
                     "the search runs in this process, as it cannot be pickled: %s", error
                 )
                 return
-        for future in as_completed(numbers, loop=client.loop):
+        completed = as_completed(numbers, loop=client.loop)
+        for _ in numbers:
+            future = client.sync(anext, completed)  # Unlike `next`, this has the scope's deadline.
             if (driver := current_driver()) is not None:
                 driver.check_stopped()
             if future.status == "finished":

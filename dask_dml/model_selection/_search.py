@@ -23,12 +23,14 @@ from sklearn.utils.metaestimators import available_if
 
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
 from dask_dml._base.jobs import FitsNearWorkers, near_workers
+from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
     get_search_base,
     num_samples,
     pad_missing_classes,
     safe_indexing,
 )
+from dask_dml._data.compute import compute
 from dask_dml._data.conversion import compute_columns
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warned_once
@@ -71,7 +73,7 @@ def _open_data(
     and stays lazy. Otherwise it is loaded into memory.
     """
     X, y, *metadata = (
-        v.compute() if isinstance(v, Delayed) else v for v in (X, y, *params.values())
+        compute(v)[0] if isinstance(v, Delayed) else v for v in (X, y, *params.values())
     )
     params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
     stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
@@ -138,6 +140,7 @@ class _Search(FitsNearWorkers):
             self._search(*data)
         return self
 
+    @supervised
     def score(self, X: Any, y: Any = None, **params: Any) -> Any:
         """Score the best estimator with `scoring`; `params` is metadata for the scorer."""
         rows, search = open_rows(X), copy(self)

@@ -33,6 +33,7 @@ from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
 from dask_dml._data.indexing import DatasetView, take_partitions
 from dask_dml._data.inputs import open_rows
+from dask_dml._supervision.scope import Scope
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -49,7 +50,8 @@ def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
     >>> compute_n_splits(KFold(n_splits=3), da.zeros((12, 2), chunks=4))
     3
     """
-    return int(cv.get_n_splits(X, y, groups))
+    with Scope():
+        return int(cv.get_n_splits(X, y, groups))
 
 
 @accepts_dask_ml_arguments

@@ -16,6 +16,7 @@ from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.targets import TargetKind
@@ -155,6 +156,7 @@ class _TorchEstimator(RunParameters, Estimator):
             self.classes_ = classes
         return self
 
+    @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of a classifier, or the R2 of a regressor; see `fit`."""
         rows = open_rows(X, y, sample_weight)

@@ -28,6 +28,7 @@ from dask_dml._data.conversion import (
 from dask_dml._data.dask_arrays import ravel_column
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import as_pandas
+from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 
 
@@ -140,7 +141,8 @@ class Categorizer(_FrameTransformer, TransformerMixin):
             columns = non_numeric if self.columns is None else self.columns
             X = X[[*columns]]
             if is_dask_frame(X) and len(X.columns):
-                X = X.categorize(columns=[*columns], index=False)
+                with using_cluster():
+                    X = X.categorize(columns=[*columns], index=False)
             else:
                 X = X.astype("category")
             # Dask names the categories after their column and changes their string dtype, so the

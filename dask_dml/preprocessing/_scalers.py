@@ -8,6 +8,7 @@ from typing import Any, Self
 import numpy as np
 import sklearn.preprocessing
 
+from dask_dml._base.supervision import supervised
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml.preprocessing._base import NumberTransformer
@@ -26,6 +27,8 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
     >>> StandardScaler().fit_transform(da.from_array([[1.0], [3.0]])).compute().round(2).tolist()
     [[-1.0], [1.0]]
     """
+
+    partial_fit = supervised(sklearn.preprocessing.StandardScaler.partial_fit)
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None, **params: Any) -> Self:
         """Compute the mean and variance. ``sample_weight`` is only supported for in-memory data."""
@@ -64,6 +67,8 @@ class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
     >>> MinMaxScaler().fit_transform(X).compute().round(2).tolist()
     [[0.0], [0.25], [1.0]]
     """
+
+    partial_fit = supervised(sklearn.preprocessing.MinMaxScaler.partial_fit)
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.counted)

@@ -18,7 +18,8 @@ from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.persistence import Storable
-from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks
+from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
+from dask_dml._base.supervision import open_scope, supervised
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
 from dask_dml._data.inputs import open_rows, open_with_target
@@ -141,7 +142,7 @@ class PrivateModel(Storable):
         if (rho := to_rho(float(self.epsilon), X._delta)) < _MIN_FIT_RHO:
             raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
         X._ledger.check_budget(description, rho)
-        with track_call(self, runtime.client, self.callbacks) as call:
+        with open_scope(self), track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
             source, run_id = X._open(schema, runtime._client()), call.history.run_id
             with closing(runtime.executor(source, run_id)) as executor:
@@ -171,7 +172,7 @@ class PrivateModel(Storable):
                 f"y must be the name of a column in the schema {[*X._schema]}, found {given}: add "
                 "the range or categories of the target, and of at least one more column"
             )
-        runtime = self.runtime or Runtime()
+        runtime = self.runtime or default_runtime()
         if runtime.driver == "worker" or not runtime.plan.is_default:
             raise IncompatibleError(
                 f"{name} needs synchronous sums, and its driver stays with the ledger, but it has "
@@ -355,6 +356,7 @@ class LogisticRegression(ClassifierMixin, PrivateModel):
         check_is_fitted(self)
         return self._predict(X, partial(_to_classes, self.classes_))
 
+    @supervised
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
         """Return the accuracy, without any noise. y may be the name of a column."""
         X, y = open_with_target(X, y)
@@ -414,6 +416,7 @@ class LinearRegression(RegressorMixin, PrivateModel):
         assert isinstance(self._target, Range)
         return self._predict(X, partial(np.clip, a_min=self._target.low, a_max=self._target.high))
 
+    @supervised
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
         """Return R², without any noise. y may be the name of a column."""
         X, y = open_with_target(X, y)

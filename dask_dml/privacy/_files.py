@@ -14,10 +14,9 @@ from typing import Any
 import pandas as pd
 from dask.delayed import delayed
 
-from dask_dml._data.compute import run
 from dask_dml._data.io import csv
 from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, arrow, list_files
-from dask_dml._data.io.read_frame import scan_parquet
+from dask_dml._data.io.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
 
@@ -30,7 +29,7 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Any]:
     # The rows of a file that two patterns match would otherwise count twice.
     files = {_identify(file): file for file in listed}.values()
     split, read = (_split_csv, _read_csv) if kind == "csv" else (_split_parquet, _read_parquet)
-    parts = run([delayed(split, pure=False)(file) for file in files], is_local=False)
+    parts = scan_files(split, files)
     return [delayed(read, pure=False)(part, names) for of_file in parts for part in of_file]
 
 

@@ -18,7 +18,8 @@ from scipy.sparse import csr_array
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._data.compute import sent_once_if_large
+from dask_dml._base.supervision import supervised
+from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import join_chunks
 from dask_dml._data.dask_frames import as_partition_argument, is_dask_frame
 from dask_dml._data.inputs import Rows
@@ -173,6 +174,7 @@ class ALS(RunParameters, Estimator):
         predict = as_partition_argument(sent_once_if_large(scorer.predict))
         return frame.map_partitions(_call, predict, meta=(None, "f8"))
 
+    @supervised
     def recommend(self, k: int = 10, users: Any = None, exclude: Any = None) -> Any:
         """Return the best items of each user, as a lazy frame that is computed on the workers.
 
@@ -203,6 +205,7 @@ class ALS(RunParameters, Estimator):
         ]
         return scorer.to_frame(parts, ids)
 
+    @supervised
     def recommend_new(self, X: Any, k: int = 10) -> Any:
         """Recommend items to users from their rows in X alone, without refitting.
 
@@ -436,7 +439,7 @@ def _as_index(ids: Any) -> pd.Index:
 
 
 def _as_ids(given: Any, argument: str) -> pd.Index:
-    (values,) = dask.compute(given, traverse=False)
+    (values,) = compute(given)
     if not pd.api.types.is_list_like(values) or getattr(values, "ndim", 1) != 1:
         raise TypeError(f"{argument} must be a list of ids, got {type(given).__name__}")
     return _as_index([*values]).unique()

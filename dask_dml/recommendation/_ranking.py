@@ -11,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
 
+from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml.errors import DataError
@@ -111,7 +112,7 @@ def ranking_metrics(
         best["rank"].min(),
         best["rank"].max(),
     ]
-    by_kind, n_users, first, last = dask.compute(*parts)
+    by_kind, n_users, first, last = compute(*parts)
     if not n_users:
         raise DataError("test has no rows: pass the interactions that were held out")
     if not pd.isna(first) and first < 1:

@@ -104,18 +104,22 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         release=lambda: None,
     )
     monitor = SimpleNamespace(
-        unavailable=frozenset(), is_watching=True, take_reports=list, close=lambda: None
+        unavailable=frozenset(),
+        is_watching=True,
+        take_reports=list,
+        close=lambda: None,
+        warn_of_refusal=lambda: None,
     )
     stand_ins = {
         "WorkerRegistry": lambda *_: registry,
         "BlockManager": lambda _: blocks,
-        "MonitorClient": lambda *_: monitor,
         "claim_cluster": nullcontext,
         "shorten_batch_interval": nullcontext,
         "measure_link": lambda _: Link(0.0),
         "straggler_limit_s": lambda *_: 600.0,
     }
     stack.enter_context(patch.multiple(execution, **stand_ins))
+    stack.enter_context(patch.object(execution.Scope, "open_monitor", lambda *_: monitor))
     names = tuple(map(str, range(N_COLUMNS)))
     rows = np.zeros((N_BLOCKS, N_COLUMNS)), np.zeros(N_BLOCKS), None
     source = ArraySource(*rows, names, (1,) * N_BLOCKS)

@@ -483,15 +483,17 @@ def test_a_scheduler_that_refuses_plugins_gives_a_warning_that_says_what_is_lost
         LocalCluster(n_workers=0, **LOCAL) as cluster,
         Client(cluster) as client,
     ):
+        monitor = MonitorClient(client, FaultPolicy(), "run")
         with pytest.warns(FaultMonitorWarning, match="Dask's own recovery.*worker-ttl"):
-            monitor = MonitorClient(client, FaultPolicy(), "run")
+            monitor.warn_of_refusal()
         assert_not_watching(monitor)
 
 
 def test_a_scheduler_of_another_version_is_named(chief, monkeypatch):
     monkeypatch.setattr("dask_dml._supervision.monitor_client.__version__", "0.0.0")
+    monitor = MonitorClient(chief, FaultPolicy(), "old")
     with pytest.warns(FaultMonitorWarning, match="run old comes from 0.0.0"):
-        monitor = MonitorClient(chief, FaultPolicy(), "old")
+        monitor.warn_of_refusal()
     assert_not_watching(monitor)
 
 

@@ -154,7 +154,12 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
     same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(*whole("two")))
 
 
-def test_an_owner_without_workers_is_named(client, stores, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.party_workers.WORKER_WAIT_S", 0.1)
+@pytest.mark.exhaustive
+def test_stores_are_opened_although_a_partys_only_worker_is_frozen(client, owned_cluster, stores):
+    os.kill(owned_cluster.workers["north-0"].pid, signal.SIGSTOP)
+    assert dml.open_dataset(stores["two"], join="rows", owners=[*ROWS]).n_rows == N
+
+
+def test_an_owner_without_workers_is_named(client, stores):
     with pytest.raises(NoWorkersError, match=r"party 'west' has no worker.*--name west-0"):
         dml.open_dataset(stores["two"], join="rows", owners=["north", "west"])

@@ -21,6 +21,7 @@ from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import NUMERIC, as_text, factorise, read_codes, type_of
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 
 
@@ -125,7 +126,8 @@ class FrameCategories:
                 )
         if is_dask_frame(X):
             names = [meta.columns[column] for column in columns]
-            meta = X.categorize(names, index=False)._meta
+            with using_cluster():
+                meta = X.categorize(names, index=False)._meta
         categories = {column: factorise(meta.iloc[:, column])[1] for column in columns}
         return cls({column: as_text(each).to_pylist() for column, each in categories.items()})
 

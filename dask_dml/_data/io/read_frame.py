@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from itertools import pairwise
@@ -23,7 +23,7 @@ from dask_dml._data.columns.parse_text import (
     TextSummary,
     summarise_text,
 )
-from dask_dml._data.compute import run
+from dask_dml._data.compute import key_about, run
 from dask_dml._data.io import csv as csv_files
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
@@ -44,6 +44,8 @@ from dask_dml._data.io.file_schema import (
 )
 from dask_dml._data.io.notation import ATTRIBUTE, Notation, as_attrs
 from dask_dml._data.parse_warnings import warn_of_data
+from dask_dml._supervision.scope import using_cluster
+from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IngestError, StoreExistsError
 
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
@@ -253,8 +255,7 @@ def _scan_csv(
 
     Warns of columns that stay text although they look like numbers or dates.
     """
-    scan = delayed(csv_files.scan_file, pure=False)
-    scans = run([scan(file, options, names) for file in files], is_local=False)
+    scans = scan_files(csv_files.scan_file, files, options, names)
     parts = [part for file_parts, _ in scans for part in file_parts]
     summaries = dict.fromkeys(names, TextSummary())
     for file, (_, in_file) in zip(files, scans, strict=True):
@@ -298,8 +299,8 @@ class _ParquetSchema:
 def _open_parquet(files: Sequence[File]) -> OpenedTable:
     import dask.dataframe as dd
 
-    pa, scan = arrow(), delayed(scan_parquet, pure=False)
-    scans = run([scan(file) for file in files], is_local=False)
+    pa = arrow()
+    scans = scan_files(scan_parquet, files)
     schemas = [schema for _, schema in scans]
     names = _common_columns(files, [schema.columns for schema in schemas])
     try:
@@ -431,6 +432,16 @@ def _read_parquet_verbatim(
     return frame
 
 
+def scan_files(scan: Callable[..., Any], files: Iterable[File], *arguments: Any) -> list[Any]:
+    """Return ``scan(file, *arguments)`` for each file, computed in one task each."""
+    task = delayed(scan, pure=False)
+    tasks = [
+        task(file, *arguments, dask_key_name=key_about("scan", f"file {without_secrets(file.url)}"))
+        for file in files
+    ]
+    return run(tasks, is_local=False)
+
+
 def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
     """Write a Dask DataFrame as Parquet files, one per partition.
 
@@ -439,4 +450,5 @@ def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> 
     filesystem, path = fsspec.core.url_to_fs(os.fspath(folder))
     if filesystem.exists(path) and not overwrite:
         raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
-    frame.to_parquet(folder, write_index=False, overwrite=overwrite)
+    with using_cluster():
+        frame.to_parquet(folder, write_index=False, overwrite=overwrite)

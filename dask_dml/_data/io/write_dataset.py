@@ -8,9 +8,10 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Literal, cast
 
+import dask
 import dask.array as da
 import numpy as np
-from dask.base import compute, is_dask_collection
+from dask.base import is_dask_collection
 from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.sparse import issparse
@@ -448,7 +449,7 @@ def write_rows(
             written = []
             for sampled, row_block in zip(drawn, row_blocks, strict=True):
                 with using_cluster():
-                    computed = compute(*row_block)
+                    computed = dask.compute(*row_block)
                 written += run([write(sampled, computed)], is_local=True)
         else:
             written = run([*map(write, drawn, row_blocks)], rows.is_local)

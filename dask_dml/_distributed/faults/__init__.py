@@ -10,6 +10,7 @@ Detecting a hung worker
 4. `scheduler_plugin`: Dask stops assigning tasks to a suspect. A dead worker is evicted, and its
    nanny starts a new one. Each step is published as a `FaultEvent`.
 5. `_supervision.monitor_client`: the fit receives the event and gives the work to other workers.
+   For a plain graph Dask does that, helped by `graphs` and `quarantine`.
 
 `FaultPolicy` has the thresholds, and ``docs/faults.md`` the guarantees. Some losses can be
 anticipated, either from a cloud's preemption notice (`preemption`) or from the worker's memory

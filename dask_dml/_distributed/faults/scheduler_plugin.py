@@ -1,4 +1,4 @@
-"""The fault monitor, a scheduler plugin that watches the workers while fits are running.
+"""The fault monitor, a scheduler plugin that watches the workers while a supervised scope is open.
 
 The monitor passes Dask's heartbeats and the results of probes to `FailureDetector`, and executes
 the detector's decisions. Events are published on two topics: `TOPIC` for users and `FEED` for fits.
@@ -9,7 +9,8 @@ Dask fails a task once more than ``distributed.scheduler.allowed-failures`` work
 it was assigned to them, whether or not the task was to blame. Fits manage their own retries (see
 `retries`), so the monitor raises Dask's failure count for each of a fit's tasks when it starts. As
 a result, Dask retries an original task once, and never retries a task that is itself a retry.
-Workers that the monitor removes from the cluster do not count as deaths.
+Workers that the monitor removes from the cluster do not count as deaths. The tasks of plain Dask
+graphs are looked after by `GraphKeeper`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from dask_dml._distributed.faults.detector import (
     Suspect,
     packaged_predictor,
 )
+from dask_dml._distributed.faults.graphs import GraphKeeper
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._distributed.tasks import attempt_of, is_ours, kind_of
 from dask_dml._supervision.fault_events import (
@@ -58,6 +60,7 @@ from dask_dml._supervision.fault_events import (
     log_fault,
 )
 from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._supervision.shortage import detect_shortage
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
 
@@ -73,6 +76,8 @@ _INSPECT_TIMEOUT_S = 2.0
 _RESTART_S = 60.0
 _RESTART_TIMES = 20
 _RETRY_S = 3.0
+# The statuses in which a worker starts no tasks, and their descriptions.
+_HALTED = {Status.paused: "paused", Status.closing_gracefully: "retiring"}
 # The Dask event topic on which a nanny reports that it kills its worker for using too much memory.
 _MEMORY_KILL_TOPIC = "worker-restart-memory"
 # Nobody reports a kill by the operating system. We assume one if a lost worker's last heartbeat
@@ -85,6 +90,7 @@ class _Run:
     client: str
     policy: FaultPolicy
     restriction: Restriction
+    enclosing_runs: Collection[str] = ()  # the runs whose policies this one overrides
     # Maps the number of each asynchronous or peer-to-peer training phase to the `Rendezvous` that
     # keeps track of the peers taking part in it.
     rendezvous_by_phase: dict[int, Rendezvous] = field(default_factory=dict)
@@ -94,7 +100,12 @@ class _Run:
 class _Watched:
     """The fault monitor's record of a worker that at least one running fit may use."""
 
-    n_threads: int
+    state: WorkerState
+    # The last times, by the monotonic clock, at which the worker accepted tasks, and at which it
+    # either accepted tasks or was executing one.
+    running_s: float = field(default_factory=time.monotonic)
+    active_s: float = field(default_factory=time.monotonic)
+    is_condemned: bool = False  # whether the monitor is removing it because it is failing
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
     memory_fraction: float = 0.0  # how much of its memory limit was in use at that time
@@ -145,6 +156,7 @@ class FaultMonitor(SchedulerPlugin):
         self._policy = FaultPolicy()
         self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
         self._helpers = Helpers(scheduler, self._report_task_failure)
+        self._graphs = GraphKeeper(scheduler, self.publish)
         self._replicas = KeepReplicas(scheduler)
         self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_")}
         scheduler.handlers.update(self._handlers)
@@ -179,11 +191,12 @@ class FaultMonitor(SchedulerPlugin):
 
     def dml_watch(
         self, run: str, client: str, version: str, demands: bytes
-    ) -> tuple[list[str], list[dict[str, Any]]]:
+    ) -> tuple[list[str], bool, list[dict[str, Any]]]:
         """Watch the workers for a fit, until `dml_unwatch` is called or the client disconnects.
 
-        ``demands`` is the fit's pickled `FaultPolicy` and `Restriction`. Returns the workers that
-        the fit must not use, and any earlier failure events from our worker and nanny plugins.
+        ``demands`` is the fit's pickled `FaultPolicy`, `Restriction` and enclosing runs. Returns
+        the workers that the fit must not use, whether any worker is running, and earlier failure
+        events from our worker and nanny plugins.
         """
         if version != __version__:
             raise ClusterError(
@@ -192,6 +205,10 @@ class FaultMonitor(SchedulerPlugin):
             )
         if client not in self._scheduler.clients:
             raise ClusterError(f"run {run} comes from {client}, which has left this scheduler")
+        if not self._runs:
+            # Workers may have resumed and paused again while nobody was watching.
+            for watched in self._workers.values():
+                watched.running_s = watched.active_s = time.monotonic()
         self._runs[run] = _Run(client, *loads(demands))
         self._uninstall_timer.cancel()
         if self._watching.done():
@@ -204,7 +221,20 @@ class FaultMonitor(SchedulerPlugin):
         self._adapt()
         for suspect in self._detector.suspects:
             self._pause(suspect)
-        return self._unavailable, [each for w in self._workers.values() for each in w.failures]
+        failures = [each for watched in self._workers.values() for each in watched.failures]
+        return self._unavailable, bool(self._scheduler.running), failures
+
+    def dml_shortage(self, run: str) -> tuple[str, ...]:
+        """Return the fields of the `Shortage` that holds up a run's tasks, or an empty tuple."""
+        scheduler = self._scheduler
+        client = self._get_run(run).client
+        # A suspect may be busy with a long task. Otherwise it will be evicted.
+        if self._detector.suspects:
+            return ()
+        if scheduler.running:
+            return tuple(self._graphs.detect_stall(client) or ())
+        workers = {address: ws.identity() for address, ws in scheduler.workers.items()}
+        return tuple(detect_shortage(workers, scheduler.address) or ())
 
     def dml_unwatch(self, run: str) -> bool:
         """Stop watching the workers for the fit with the ID ``run``."""
@@ -271,6 +301,10 @@ class FaultMonitor(SchedulerPlugin):
         """The workers that fits must not use."""
         return sorted(self._detector.suspects | self._detector.draining)
 
+    @property
+    def _clients(self) -> set[str]:
+        return {run.client for run in self._runs.values()}
+
     def _drop(self, runs: Collection[str]) -> None:
         """Stop watching the workers for the fits with the given run IDs."""
         clients = set()
@@ -278,13 +312,14 @@ class FaultMonitor(SchedulerPlugin):
             run = self._runs.pop(name)
             clients.add(run.client)
             self._replicas.drop(name)
-        for client in clients - {run.client for run in self._runs.values()}:
+        for client in clients - self._clients:
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
             self._adapt()
         elif clients:
             for worker in self._workers:
                 self._resume(worker)
+            self._graphs.release_all()
             self._linger()
 
     def _adapt(self) -> None:
@@ -293,8 +328,11 @@ class FaultMonitor(SchedulerPlugin):
         The expected heartbeat interval is updated too, since it grows with the number of workers.
         """
         if self._runs:
-            policy = reduce(FaultPolicy.most_patient, (run.policy for run in self._runs.values()))
+            overridden = {name for run in self._runs.values() for name in run.enclosing_runs}
+            policies = (run.policy for name, run in self._runs.items() if name not in overridden)
+            policy = reduce(FaultPolicy.most_patient, policies)
             self._policy = replace(policy, predictor=policy.predictor or packaged_predictor())
+        self._graphs.quarantine.policy = self._policy
         self._detector.adapt(self._policy, heartbeat_interval(len(self._scheduler.workers)))
 
     # -- hooks of the scheduler -------------------------------------------------------------
@@ -312,7 +350,7 @@ class FaultMonitor(SchedulerPlugin):
         """Start watching a worker if at least one running fit may use it."""
         ws = self._scheduler.workers[worker]
         if any(run.restriction.allows(ws) for run in self._runs.values()):
-            self._workers[worker] = _Watched(ws.nthreads)
+            self._workers[worker] = _Watched(ws)
             self._memory_limits_bytes[worker] = ws.memory_limit
             self._detector.add_worker(worker, time.monotonic())
             self._helpers.install(worker, ws.nanny)
@@ -350,12 +388,13 @@ class FaultMonitor(SchedulerPlugin):
         )
         self.publish(
             kind, worker, evidence, "its tasks go to other workers", processing=tuple(ours),
-            blamed=is_unexplained, threads=watched.n_threads,
+            blamed=is_unexplained, threads=watched.state.nthreads,
         )  # fmt: skip
 
     def _report_out_of_memory(self, worker: str, observation: str) -> None:
         """Publish once that a watched worker has died at its memory limit."""
         if limit_bytes := self._memory_limits_bytes.pop(worker, 0):
+            self._graphs.out_of_memory[worker] = limit_bytes
             self.publish(
                 "worker-out-of-memory",
                 worker,
@@ -376,6 +415,8 @@ class FaultMonitor(SchedulerPlugin):
         Fits manage their own retries. Dask may therefore retry an original task only once, and may
         not retry a task that is itself a retry or a speculative copy.
         """
+        if finish in ("memory", "erred", "forgotten"):
+            self._graphs.forget(key)
         if not ("processing" in (start, finish) and self._runs and is_ours(key)):
             return
         if start == "processing" and finish == "memory":
@@ -396,6 +437,7 @@ class FaultMonitor(SchedulerPlugin):
         action = msg.get("action")
         if action == "remove-worker" and topic == "all":
             self._removals[msg["worker"]] = msg["expected"], frozenset(msg["processing-tasks"])
+            self._blame_tasks(msg["worker"], msg["processing-tasks"], is_expected=msg["expected"])
         elif action == "worker-status-change" and topic in self._workers:
             self._workers[topic].is_closing |= msg["status"] == "closing"
         elif topic == _MEMORY_KILL_TOPIC:
@@ -406,6 +448,17 @@ class FaultMonitor(SchedulerPlugin):
             self._workers[event.worker].failures.append(event.as_message())
             self.publish(*details)
 
+    def _blame_tasks(self, worker: str, keys: Collection[Key], is_expected: bool) -> None:
+        """Count a worker's removal against its plain tasks, unless it was planned."""
+        watched = self._workers.get(worker)
+        if watched is None or not self._runs or self._watching.done():
+            return
+        tasks = self._graphs.take_over_retries(keys, self._clients)
+        # A worker that closes by itself counts too, since a task can make it do so.
+        is_planned = watched.has_notice or (is_expected and not watched.is_condemned)
+        if not is_planned:
+            self._graphs.record_death(watched.state, tasks)
+
     # -- watching ---------------------------------------------------------------------------
 
     async def _watch(self) -> None:
@@ -415,7 +468,9 @@ class FaultMonitor(SchedulerPlugin):
             if self._runs:
                 self._read_heartbeats()
                 self._execute(self._detector.tick(time.monotonic()))
-                self._run_stranded()
+                self._relieve_paused()
+                self._graphs.run_stranded()
+                self._graphs.judge_held()
 
     def _suspend_detection(self, evidence: str) -> None:
         """Tell the fits that the monitoring loop has crashed. The next fit will restart it."""
@@ -428,6 +483,7 @@ class FaultMonitor(SchedulerPlugin):
         self.publish("monitor-failed", "", evidence, effect)
         for worker in suspects:
             self._resume(worker)
+        self._graphs.release_all()
 
     def _report_task_failure(self, evidence: str) -> None:
         effect = "a worker may not have been probed, drained, evicted or restarted"
@@ -447,19 +503,27 @@ class FaultMonitor(SchedulerPlugin):
             watched.memory_fraction, _ = telemetry
             self._execute(self._detector.record_heartbeat(worker, heard_s, telemetry))
 
-    def _run_stranded(self) -> None:
-        """Schedule waiting tasks that are allowed to run on any worker.
-
-        If a task's preferred worker leaves while no other worker is running, Dask marks the task as
-        unrunnable. Dask does not reschedule it when new workers join, even if it was submitted with
-        ``allow_other_workers=True``.
-
-        Tasks that belong to no fit are scheduled too, because they may compute a fit's data.
-        """
-        scheduler = self._scheduler
-        stranded = [task.key for task in scheduler.unrunnable if task.loose_restrictions]
-        if stranded and scheduler.running:
-            scheduler.transitions(dict.fromkeys(stranded, "processing"), "dml-stranded")
+    def _relieve_paused(self) -> None:
+        """Take work away from workers that respond, but have not started any task for a while."""
+        now_s = time.monotonic()
+        for worker, watched in self._workers.items():
+            ws = self._scheduler.workers.get(worker)
+            # Nobody knows which tasks a silent worker has started.
+            if ws is None or ws.status not in _HALTED or worker in self._detector.suspects:
+                watched.running_s = watched.active_s = now_s
+                continue
+            if ws.executing:
+                watched.active_s = now_s
+            halted_s = now_s - watched.running_s
+            evidence = f"it has been {_HALTED[ws.status]} for {halted_s:.1f} s"
+            if halted_s >= self._policy.confirm_s:
+                self._graphs.move_queued(ws, evidence)
+            idle_s = now_s - watched.active_s
+            is_for_good = ws.status == Status.paused and idle_s >= self._policy.unreachable_s
+            # If all workers are paused, they are too small, and new ones would be paused too.
+            may_evict = is_for_good and bool(self._scheduler.running)
+            if may_evict and self._graphs.is_blocking_shuffle(ws, self._clients):
+                self._execute([Evict(worker, f"{evidence}, and a shuffle is waiting for it")])
 
     def _is_starting(self, worker: str) -> bool:
         """Whether a worker may be busy importing modules and compiling kernels.
@@ -572,6 +636,7 @@ class FaultMonitor(SchedulerPlugin):
         if ws is None or watched is None:
             return
         watched.reason = ("worker-evicted", evidence)
+        watched.is_condemned = True
         stream = scheduler.stream_comms.get(worker)
         # `expected=True` keeps Dask from counting this as a failure of the worker's tasks.
         await scheduler.remove_worker(
@@ -592,6 +657,11 @@ class FaultMonitor(SchedulerPlugin):
         ws, watched = scheduler.workers.get(worker), self._workers.get(worker)
         if ws is None or watched is None:
             return
+        if ws in self._graphs.trial_workers and not watched.has_notice:
+            # The trial must show whether the task really exceeds the memory limit.
+            self._detector.add_worker(worker, time.monotonic())
+            return
+        watched.is_condemned = True
         consequence = (
             f"its data is copied to other workers, then it is retired; {left_s:.0f} s are left"
         )
@@ -610,6 +680,7 @@ class FaultMonitor(SchedulerPlugin):
                 stream.abort()
         elif worker not in retired and worker in self._workers:
             watched.reason = previous_reason
+            watched.is_condemned = False
             self._detector.add_worker(worker, time.monotonic())
             evidence = "it could not be drained: no other worker can take its data"
             self.publish("worker-recovered", worker, evidence, "kept")
@@ -640,7 +711,8 @@ class FaultMonitor(SchedulerPlugin):
         if self._runs:
             event = FaultEvent(time.time(), kind, worker, evidence, action, cost_s)
             log_fault(event)
-            message = event.as_message() | extra | {"unavailable": self._unavailable}
+            state = {"unavailable": self._unavailable, "has_workers": bool(self._scheduler.running)}
+            message = event.as_message() | extra | state
             self._scheduler.log_event([TOPIC, FEED], message)
 
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -125,11 +125,12 @@ class Helpers:
         # and the nanny would then wait for the worker forever.
         while worker in workers and workers[worker].status == Status.init:
             await asyncio.sleep(_POLL_S)
+        function = _WORKER_IMPORT if server == worker else _NANNY_IMPORT
         for _ in range(_INSTALL_TIMES):
             async with self._install_slots:
                 # Import the package in a thread first. Otherwise unpickling the plugin imports it
                 # on the event loop, which blocks for seconds.
-                await self.ask(server, "run", _INSTALL_S, **_IMPORT)
+                await self.ask(server, "run", _INSTALL_S, function=function, args=dumps(()))
                 reply = await self.ask(
                     server, op, _INSTALL_S, plugin=dumps(plugin), name=plugin.name
                 )
@@ -335,7 +336,9 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
             del server.handlers[name]
 
 
-def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
+def importer(
+    run_id: str = "", names: Sequence[str] = FIRST_IMPORTED
+) -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
     The worker then ignores Ctrl-C and, if a ``run_id`` is given, answers that run's RPCs.
@@ -347,7 +350,8 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """
-    ignore_interrupts, names, version = make_interrupt_guard(), FIRST_IMPORTED, __version__
+    ignore_interrupts = make_interrupt_guard()
+    version = __version__
 
     async def import_package(dask_worker: Any = None) -> str:
         import asyncio
@@ -377,4 +381,6 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
     return import_package
 
 
-_IMPORT = {"function": dumps(importer()), "args": dumps(())}
+_WORKER_IMPORT = dumps(importer())
+# A nanny needs no kernels, and may be a part of the user's own process.
+_NANNY_IMPORT = dumps(importer(names=("dask_dml", __name__)))

@@ -1,0 +1,288 @@
+"""Keeps plain Dask graphs moving, as a part of the fault monitor on the scheduler.
+
+Readers, transformers, metrics and users' own computations are plain graphs. Dask redoes the tasks
+of a worker that the monitor has evicted. This module handles the cases in which Dask would wait
+forever, or would blame the wrong task.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from dask.typing import Key
+from dask.utils import key_split
+from distributed import KilledWorker, Scheduler
+
+from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
+from dask_dml._distributed.faults.quarantine import Quarantine
+from dask_dml._distributed.tasks import attempt_of
+from dask_dml._supervision.claim import UNAVAILABLE_RESOURCE
+from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._supervision.shortage import Shortage
+from dask_dml._utils.worker_memory import explain_small_workers
+from dask_dml.errors import ClusterError
+
+_STIMULUS = "dml-monitor"
+# Dask puts this annotation on the tasks that a shuffle has bound to a worker.
+_SHUFFLE_ANNOTATION = "shuffle_original_restrictions"
+# A fit or a shuffle replaces the tasks that are bound to a lost worker within this many seconds.
+_SETTLE_S = 2.0
+
+
+class PoisonTaskError(ClusterError, KilledWorker):
+    """A task kills every worker that runs it. Code that expects Dask's own error catches it too."""
+
+    def __init__(self, task: Key, last_worker: WorkerState, n_retries: int, message: str) -> None:
+        self.args = (task, last_worker, n_retries, message)
+
+    def __str__(self) -> str:
+        return str(self.args[-1])
+
+
+class _Held(NamedTuple):
+    """The restrictions that a task had before it was held, and the worker that it last ran on."""
+
+    resources: dict[str, float] | None
+    is_loose: bool
+    last_worker: WorkerState
+
+
+class GraphKeeper:
+    """Moves, holds and fails tasks on the scheduler.
+
+    ``publish`` receives the kind, worker, evidence and action of each `FaultEvent`.
+    """
+
+    def __init__(self, scheduler: Scheduler, publish: Callable[[str, str, str, str], None]) -> None:
+        self._scheduler = scheduler
+        self._publish = publish
+        self._held: dict[Key, _Held] = {}
+        self.quarantine = Quarantine(FaultPolicy())
+        # The memory limit of each worker that has died at it, in bytes.
+        self.out_of_memory: dict[str, int] = {}
+
+    # -- tasks that cannot start ------------------------------------------------------------
+
+    def run_stranded(self) -> None:
+        """Schedule waiting tasks that are allowed to run on any worker.
+
+        If a task's preferred worker leaves while no other worker is running, Dask marks the task as
+        unrunnable. Dask does not reschedule it when new workers join, even if it was submitted with
+        ``allow_other_workers=True``.
+        """
+        scheduler = self._scheduler
+        stranded = [task.key for task in scheduler.unrunnable if task.loose_restrictions]
+        if stranded and scheduler.running:
+            scheduler.transitions(dict.fromkeys(stranded, "processing"), _STIMULUS)
+
+    def move_queued(self, worker: WorkerState, evidence: str) -> None:
+        """Give the tasks that a paused or retiring worker has not started to other workers."""
+        movable = [
+            task.key
+            for task in worker.processing - worker.executing.keys() - worker.long_running
+            # A round of a fit duplicates its own tasks.
+            if attempt_of(task.key) is None and self._list_candidates(task)
+        ]
+        if movable:
+            self._scheduler.transitions(dict.fromkeys(movable, "released"), _STIMULUS)
+            action = f"{len(movable)} tasks given to other workers"
+            self._publish("work-duplicated", worker.address, evidence, action)
+
+    def is_blocking_shuffle(self, worker: WorkerState, clients: Iterable[str]) -> bool:
+        """Whether a shuffle of these clients waits for a worker. Only its removal restarts that."""
+        bound = {
+            task
+            for task in (*worker.processing, *self._scheduler.unrunnable)
+            if task.worker_restrictions == {worker.address}
+            and _SHUFFLE_ANNOTATION in (task.annotations or ())
+        }
+        return bool(bound and bound & _list_unfinished(self._list_wanted(clients)))
+
+    def detect_stall(self, client: str) -> Shortage | None:
+        """Explain it if all that is left of a client's work is tasks that no worker may run."""
+        scheduler = self._scheduler
+        # Dask keeps the monotonic time at which each task became unrunnable.
+        settled_s = monotonic() - _SETTLE_S
+        parked = [
+            task
+            for task, since_s in scheduler.unrunnable.items()
+            if since_s <= settled_s
+            and UNAVAILABLE_RESOURCE not in (task.resource_restrictions or ())
+        ]
+        for worker in scheduler.workers.values():
+            if worker not in scheduler.running and not worker.executing:
+                parked += worker.processing
+        blocked = {task for task in parked if not self._list_candidates(task)}
+        if not blocked:
+            return None
+        needed = _list_unfinished(self._list_wanted([client]))
+        is_moving = any(task.state in ("processing", "queued") for task in needed - blocked)
+        if is_moving or not needed & blocked:
+            return None
+        task = min(needed & blocked, key=lambda task: str(task.key))
+        workers = sorted({*(task.worker_restrictions or ()), *(task.host_restrictions or ())})
+        needs = f"one of the workers {workers}" if workers else "a worker"
+        if task.resource_restrictions:
+            needs += f" with the resources {task.resource_restrictions}"
+        reason = f"{describe_task(task)} needs {needs}, and none is running"
+        return Shortage("workers-awaited", reason, "start such a worker")
+
+    def _list_candidates(self, task: TaskState) -> set[WorkerState]:
+        """Return the running workers that may run a task."""
+        valid = self._scheduler.valid_workers(task)
+        return self._scheduler.running if valid is None or task.loose_restrictions else valid
+
+    def _list_wanted(self, clients: Iterable[str]) -> list[TaskState]:
+        states = filter(None, map(self._scheduler.clients.get, clients))
+        return [task for state in states for task in state.wants_what]
+
+    # -- tasks that may be killing workers --------------------------------------------------
+
+    def take_over_retries(self, keys: Collection[Key], clients: Iterable[str]) -> list[TaskState]:
+        """Keep Dask from counting a death against those of the tasks that supervised clients need.
+
+        Returns those tasks. What a round of a fit needs is left to that round.
+        """
+        if not keys:
+            return []
+        wanted = self._list_wanted(clients)
+        attempts = [task for task in wanted if attempt_of(task.key) is not None]
+        plain = _list_unfinished(wanted) - _list_unfinished(attempts)
+        tasks = []
+        for key in keys:
+            task = self._scheduler.tasks.get(key)
+            if task is not None and task in plain:
+                task.suspicious = 0
+                tasks.append(task)
+            else:
+                self.forget(key)
+        return tasks
+
+    def record_death(self, worker: WorkerState, tasks: Collection[TaskState]) -> None:
+        """Count a death against tasks. Call this before Dask gives them to other workers."""
+        keys = {task.key for task in tasks}
+        self.quarantine.record_death(worker.address, keys, monotonic())
+        for key in keys.intersection(self.quarantine.suspects):
+            task = self._scheduler.tasks[key]
+            self._held[key] = _Held(
+                task.resource_restrictions, task.loose_restrictions, worker.clean()
+            )
+            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}
+            task.loose_restrictions = False
+
+    def forget(self, key: Key) -> None:
+        """Clear a task that has finished or failed, or that is no longer needed."""
+        self.quarantine.forget(key)
+        if key in self._held:
+            self._restore(key)
+
+    def release_all(self) -> None:
+        """Leave all held tasks to Dask again."""
+        for key in [*self._held]:
+            self.forget(key)
+            if self._is_ready(key):
+                self._scheduler.transitions({key: "processing"}, _STIMULUS)
+
+    @property
+    def trial_workers(self) -> set[WorkerState]:
+        """The workers that run a task which is suspected of killing workers."""
+        tasks = filter(None, map(self._scheduler.tasks.get, self.quarantine.suspects))
+        return {task.processing_on for task in tasks if task.processing_on is not None}
+
+    def judge_held(self) -> None:
+        """Fail the held tasks that have proved to be poison, and start trials of the others."""
+        for key in [*self._held]:
+            # Failing one task makes Dask release the others of its graph.
+            if self._is_ready(key) and self.quarantine.is_poison(key):
+                self._fail(self._scheduler.tasks[key])
+        now_s = monotonic()
+        if not self._scheduler.workers:
+            self.quarantine.record_outage(now_s)
+        if self._held and self.quarantine.is_time_for_trials(now_s, self.out_of_memory):
+            for key in self.quarantine.order_trials(self._held):
+                if self._is_ready(key):
+                    self._start_trial(self._scheduler.tasks[key])
+
+    def _is_ready(self, key: Key) -> bool:
+        """Whether a held task has its inputs, which may have been lost with its worker."""
+        return self._scheduler.tasks.get(key) in self._scheduler.unrunnable
+
+    def _restore(self, key: Key) -> None:
+        held = self._held.pop(key)
+        if (task := self._scheduler.tasks.get(key)) is not None:
+            task.resource_restrictions = held.resources
+            task.loose_restrictions = held.is_loose
+
+    def _start_trial(self, task: TaskState) -> None:
+        free = self._scheduler.running - self.trial_workers
+        if not free:
+            return
+        self._restore(task.key)
+        candidates = self._list_candidates(task)
+        if not candidates:
+            return  # Dask starts the task when a worker joins that may run it.
+        worker = min(candidates, key=lambda each: (each not in free, each.occupancy))
+        restrictions = task.worker_restrictions
+        task.worker_restrictions = {worker.address}
+        self._scheduler.transitions({task.key: "processing"}, _STIMULUS)
+        task.worker_restrictions = restrictions
+        evidence = f"several workers died while they had {describe_task(task)}"
+        self._publish("work-resubmitted", worker.address, evidence, "tried again on this worker")
+
+    def _fail(self, task: TaskState) -> None:
+        victims = self.quarantine.list_victims(task.key)
+        message = _explain_poison(describe_task(task), victims, self.out_of_memory)
+        self._publish("poison-block", victims[-1], message, "the computation was stopped")
+        last_worker = self._held[task.key].last_worker
+        error = PoisonTaskError(task.key, last_worker, len(victims) - 1, message)
+        dependents = self._scheduler.transition(
+            task.key, "erred", exception=pickle.dumps(error), cause=task.key, stimulus_id=_STIMULUS
+        )
+        self._scheduler.transitions(dependents, _STIMULUS)
+
+
+def _explain_poison(what: str, victims: list[str], out_of_memory: Mapping[str, int]) -> str:
+    # The cause of the very last death may not have been reported yet.
+    if any(worker in out_of_memory for worker in victims[-2:]):
+        limits_bytes = [out_of_memory[worker] for worker in victims if worker in out_of_memory]
+        return (
+            f"{what} cannot be computed, since {explain_small_workers(limits_bytes)}, or use "
+            "smaller partitions"
+        )
+    return (
+        f"{what} is poison: {len(victims)} workers died or froze while computing it "
+        f"({', '.join(victims)}). Check its rows, the code that produces them, and how much memory "
+        "they need. If the workers were lost for other reasons, raise "
+        "FaultPolicy(poison_deaths=...)"
+    )
+
+
+def _list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
+    """Return all that has yet to run for ``tasks``, including these themselves."""
+    unfinished: set[TaskState] = set()
+    pending = list(tasks)
+    while pending:
+        task = pending.pop()
+        if task not in unfinished and task.state not in ("memory", "erred"):
+            unfinished.add(task)
+            pending += task.dependencies
+    return unfinished
+
+
+def describe_task(task: TaskState) -> str:
+    """Name the file or partition that a task works on, from its key or that of an input."""
+    pending = deque([task])
+    seen = {task}
+    while pending:
+        source = pending.popleft()
+        match source.key:
+            case (_, "about", str(subject)):  # see `key_about`
+                return subject
+            case (name, int(number), *_):
+                return f"partition {number} of {key_split(name)!r} (task {task.key!r})"
+        pending += sorted(source.dependencies - seen, key=lambda each: str(each.key))
+        seen |= source.dependencies
+    return f"task {task.key!r}"
