@@ -104,6 +104,15 @@ def client(cluster: LocalCluster, no_collector: None) -> Iterator[Client]:
         assert not left, f"tasks left on the scheduler: {sorted(map(str, left))}"
 
 
+@pytest.fixture
+def own_client(frozen_modules: None) -> Iterator[Client]:
+    """The client of a new cluster, for a test that may leave its workers paused."""
+    options = {"threads_per_worker": 1, "memory_limit": "2GiB", "dashboard_address": ":0"}
+    with LocalCluster(n_workers=2, **options) as cluster, Client(cluster) as client:
+        yield client
+        await_nannies(cluster, client)
+
+
 def served(client: Client) -> set[Any]:
     """Return the names of the scheduler's workers."""
     return {info["name"] for info in fetch_workers(client).values()}

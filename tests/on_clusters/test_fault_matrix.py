@@ -1,0 +1,162 @@
+"""Every public entry point survives what training survives, on real worker processes.
+
+`make test` runs a few cells of the matrix, and CI a sample that changes with the commit. To run all
+of it: ``pytest -n 3 tests/on_clusters/test_fault_matrix.py``.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import os
+import random
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from distributed import Client
+from support.clusters import wait_until
+from support.entry_points import ENTRY_POINTS, READS_NO_DATA, assert_same, call_entry_point
+from support.tripwire import FAULTS, Source
+
+import dask_dml as dml
+from dask_dml._supervision.scope import _current_scope
+from dask_dml.errors import NoWorkersError
+
+ROOT = Path(__file__).parents[2]
+MAX_DELAY_S = 20.0
+N_CELLS_IN_CI = 4
+# One entry point for each way in which the package reaches the workers.
+ROUTES = [
+    "linear_model.LogisticRegression in a pipeline",
+    "preprocessing.StandardScaler",
+    "metrics.roc_auc_score",
+    "model_selection.GridSearchCV of another library",
+    "recommendation.ALS",
+    "read_frame",
+    "write_dataset",
+    "submit",
+    "supervise",
+]
+READS = {"first": 0.0, "middle": 0.5, "last": 1.0}
+
+
+def in_tiers(cells, quick=(), n_in_ci=N_CELLS_IN_CI):
+    """Mark the cells that are not ``quick`` as exhaustive, except for this commit's sample."""
+    commit = subprocess.run(
+        ["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, check=False
+    ).stdout
+    others = [cell for cell in cells if cell not in quick]
+    sample = random.Random(commit).sample(others, n_in_ci)
+    return [
+        *(pytest.param(*cell) for cell in quick),
+        *(pytest.param(*cell, marks=pytest.mark.slow) for cell in sample),
+        *(pytest.param(*c, marks=pytest.mark.exhaustive) for c in others if c not in sample),
+    ]
+
+
+@pytest.fixture(autouse=True)
+def only_in_scopes(monkeypatch):
+    """Fail if anything is computed outside a scope, also implicitly, as by `numpy.asarray`."""
+    get = Client.get
+
+    def get_in_scope(*args, **kwargs):
+        assert _current_scope() is not None, "a graph is computed outside a supervised scope"
+        return get(*args, **kwargs)
+
+    monkeypatch.setattr(Client, "get", get_in_scope)
+
+
+def assert_nothing_is_left(scheduler):
+    def is_clean():
+        gc.collect()
+        runs = getattr(scheduler.plugins.get("dml-fault-monitor"), "_runs", None)
+        return not (scheduler.tasks or runs or "dml-job-board" in scheduler.plugins)
+
+    wait_until(is_clean, "no task, run or job is left on the scheduler")
+
+
+def run_undisturbed(name, folder):
+    """Return the result, seconds and reads of the second of two calls, since the first imports."""
+    sources = [Source(folder / "cold"), Source(folder / "warm")]
+    for source in sources:
+        started_s = time.monotonic()
+        result = call_entry_point(name, source)
+    # A worker that is slow for a moment causes additional reads.
+    return result, time.monotonic() - started_s, min(source.n_reads for source in sources)
+
+
+def check_cell(client, folder, name, fault, read):
+    expected, usual_s, n_reads = run_undisturbed(name, folder)
+    source = Source(folder / "disturbed")
+    number = round(READS[read] * (n_reads - 1))
+    source.plan(fault, number, client.run(os.getpid).values())
+    started_s = time.monotonic()
+    result = call_entry_point(name, source)
+    delay_s = time.monotonic() - started_s - usual_s
+
+    print(f"delayed by {delay_s:.1f} s")
+    assert source.n_reads > number >= 0, "the fault has not happened"
+    assert_same(result, expected)
+    assert delay_s <= MAX_DELAY_S
+    assert_nothing_is_left(client.cluster.scheduler)
+
+
+def test_every_public_name_is_in_the_matrix_or_reads_no_data():
+    covered = {name.split()[0] for name in ENTRY_POINTS}
+    # Another test checks that the API reference lists every public name.
+    reference = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    sections = re.findall(r"currentmodule:: dask_dml\.?(\S*)(.*?)```", reference, re.DOTALL)
+    reading = set()
+    for module, text in sections:
+        exempt = READS_NO_DATA.get(module, "").split()
+        names = [] if exempt == ["*"] else re.findall(r"^   (\w+)$", text, re.MULTILINE)
+        reading |= {f"{module}.{name}".lstrip(".") for name in names if name not in exempt}
+    assert covered == reading
+
+
+@pytest.mark.parametrize("name", in_tiers(zip(ENTRY_POINTS), [("metrics.accuracy_score",)]))
+def test_an_entry_point_survives_a_stopped_worker(own_client, tmp_path, name):
+    check_cell(own_client, tmp_path, name, "stopped", "first")
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "read"),
+    in_tiers(
+        itertools.product(ROUTES, FAULTS, READS),
+        [("preprocessing.StandardScaler", "paused", "first"), ("read_frame", "replaced", "last")],
+    ),
+)
+def test_a_route_survives_a_fault(own_client, tmp_path, name, fault, read):
+    check_cell(own_client, tmp_path, name, fault, read)
+
+
+@pytest.mark.parametrize("name", in_tiers(zip(ENTRY_POINTS), [("write_dataset",)]))
+def test_an_entry_point_gives_up_if_no_worker_comes(frozen_modules, tmp_path, name):
+    with Client(n_workers=0, processes=False, dashboard_address=":0") as client:
+        with (
+            dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=0.1)),
+            pytest.raises(NoWorkersError, match=r"for 0\.1 s.*wait_for_workers_s"),
+        ):
+            call_entry_point(name, Source(tmp_path / "source"))
+        assert_nothing_is_left(client.cluster.scheduler)
+
+
+@pytest.mark.parametrize(
+    ("name", "read"), in_tiers(itertools.product(ROUTES, ["first", "last"]), n_in_ci=1)
+)
+def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, caplog, name, read):
+    *_, n_reads = run_undisturbed(name, tmp_path)
+    source = Source(tmp_path / "disturbed")
+    number = round(READS[read] * (n_reads - 1))
+    source.plan("replaced", number, own_client.run(os.getpid).values())
+    for nanny in own_client.cluster.workers.values():
+        nanny.instantiate = nanny.close  # instead of starting a new worker
+    with (
+        dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=1.0)),
+        pytest.raises(NoWorkersError, match=r"for 1 s.*wait_for_workers_s"),
+    ):
+        call_entry_point(name, source)
+    assert_nothing_is_left(own_client.cluster.scheduler)
