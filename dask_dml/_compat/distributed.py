@@ -9,10 +9,11 @@ import asyncio
 import logging
 import operator
 import pickle
+import threading
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
@@ -366,7 +367,10 @@ def warn_clients(worker: Worker, message: str) -> None:
 
 @contextmanager
 def keep_planned_workers(client: Client) -> Iterator[None]:
-    """While in this context, periodically restart workers that the client's cluster has lost."""
+    """While in this context, keep the client's cluster at the size that its user has asked for.
+
+    Lost workers are restarted, and adaptive scaling does not undo a ``scale()`` downwards.
+    """
     cluster: Any = client.cluster
     # A client that connected by address has no cluster object, so it cannot restart workers.
     if not isinstance(client.cluster, SpecCluster):
@@ -375,9 +379,53 @@ def keep_planned_workers(client: Client) -> Iterator[None]:
     upkeep = PeriodicCallback(lambda: restore_workers(cluster), 1e3 * _CHECK_S)
     cluster.loop.add_callback(upkeep.start)
     try:
-        yield
+        with vars(cluster).setdefault("_dml_scale_limit", _ScaleLimit(cluster)):
+            yield
     finally:
         cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
+
+
+class _ScaleLimit:
+    """Makes a ``scale()`` downwards the adaptive maximum, until the last job has left the context.
+
+    Dask keeps adapting after ``scale()``, so a running fit would get its workers back at once.
+    """
+
+    def __init__(self, cluster: Any) -> None:
+        self._cluster = cluster
+        self._lock = threading.Lock()
+        self._n_jobs = 0
+        self._undo = ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._n_jobs += 1
+            if self._n_jobs == 1:
+                self._replace(self._cluster, "scale", partial(self._scale, self._cluster.scale))
+
+    def __exit__(self, *exc: object) -> None:
+        with self._lock:
+            self._n_jobs -= 1
+            if not self._n_jobs:
+                self._undo.close()
+
+    def _replace(self, owner: object, name: str, value: object) -> None:
+        self._undo.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+
+    def _scale(self, scale: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        n_before = len(self._cluster.plan)
+        result = scale(*args, **kwargs)
+        n_after = len(self._cluster.plan)
+        adaptive = getattr(self._cluster, "_adaptive", None)
+        # Adaptive scaling itself calls `scale` only upwards, and within its maximum.
+        if adaptive is None or n_before <= n_after <= adaptive.maximum:
+            return result
+        with self._lock:
+            if self._n_jobs:
+                self._replace(adaptive, "maximum", n_after)
+                self._replace(adaptive, "minimum", min(adaptive.minimum, n_after))
+        return result
 
 
 def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:

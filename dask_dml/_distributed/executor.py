@@ -133,7 +133,9 @@ class ClusterExecutor(Executor):
         self._blas_users: dict[str, str] = {}
         with ExitStack() as opened:
             self._scope = opened.enter_context(Scope(self.policy))
-            opened.enter_context(claim_cluster(client))
+            opened.enter_context(
+                claim_cluster(client, len(self._column_block_nbytes), self._scope.age_s)
+            )
             driver = current_driver()
             self.host = "" if driver is None else driver.address  # the driver's worker, if any
             self._rpc = RPCClient(client, self.run_id, len(self.block_nbytes), self.host)

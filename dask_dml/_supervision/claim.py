@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
+import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
+from types import MethodType
 from typing import Any
 
-from distributed import Client, Future, SchedulerPlugin
+from distributed import Client, Future, Scheduler, SchedulerPlugin
 
 from dask_dml._compat.distributed import (
     keep_planned_workers,
 )
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
+    SilentSchedulerError,
     require_synchronous,
 )
 
@@ -27,6 +31,9 @@ logger = logging.getLogger(__name__)
 KEEPALIVE_PREFIX = "dml-under-way-"
 # No worker provides this Dask resource, so a task that requires it stays pending forever.
 UNAVAILABLE_RESOURCE = "dml-nowhere"
+# The number of workers that a job asks for doubles at this interval, in seconds. A short job thus
+# starts no machines that would arrive after its end.
+_DOUBLING_S = 2.0
 
 
 def submit_keepalive(client: Any) -> Any:
@@ -42,22 +49,27 @@ def submit_keepalive(client: Any) -> Any:
 
 
 @contextmanager
-def claim_cluster(client: Client) -> Iterator[Future[Any]]:
-    """Keep a cluster from scaling down until the job ends or its client disconnects.
+def claim_cluster(client: Client, n_threads: int = 0, age_s: float = 0.0) -> Iterator[Future[Any]]:
+    """Ask a cluster for workers, and keep them until the job ends or its client disconnects.
 
-    This submits and yields a keepalive task that no worker can run. The task makes the cluster look
-    busy, so an adaptive cluster requests a worker. While the task is pending, a scheduler plugin
-    stops adaptive clusters from closing workers. If the client owns the cluster, workers that were
-    closed anyway are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
+    - ``n_threads``: how many threads the job can keep busy without Dask seeing it.
+    - ``age_s``: for how many seconds the job has been running.
+
+    This submits and yields a keepalive task that no worker can run. While it is pending, the
+    cluster is not idle, and an adaptive cluster does not shrink, but grows towards ``n_threads``.
+    An explicit ``scale()`` is obeyed. If the client owns the cluster, workers that were closed for
+    other reasons are restarted, up to the size set by the user's last ``scale()`` or ``adapt()``.
 
     Raises `ClusterError` if called from the event loop of an asynchronous client.
     """
     task = submit_keepalive(client)
     try:
-        client.register_plugin(_keep_workers_class()(), name=task.key[0])
-    except SCHEDULER_ERRORS as error:
-        logger.info("an adaptive cluster may close workers during the fit: %r", error)
-    try:
+        try:
+            client.register_plugin(_claim_class()(task.key, n_threads, age_s), name=task.key[0])
+        except SilentSchedulerError:
+            raise
+        except SCHEDULER_ERRORS as error:
+            logger.info("an adaptive cluster may close workers during the fit: %r", error)
         with keep_planned_workers(client):
             yield task
     finally:
@@ -65,29 +77,58 @@ def claim_cluster(client: Client) -> Iterator[Future[Any]]:
 
 
 @functools.cache
-def _keep_workers_class() -> type[SchedulerPlugin]:
-    """Return the class of the scheduler plugin that prevents scaling down.
+def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
+    """Return the class of the scheduler plugin that tells adaptive clusters about a job.
 
     A class defined inside a function is pickled by value, so the scheduler does not need dask_dml.
     """
 
-    class KeepWorkers(SchedulerPlugin):
-        """Stops adaptive clusters from closing workers, until the keepalive task is released.
+    def list_claims(scheduler: Scheduler) -> list[Any]:
+        plugins = scheduler.plugins.items()
+        return [plugin for name, plugin in plugins if name.startswith(KEEPALIVE_PREFIX)]
 
-        The plugin is registered under the name of that task.
+    def adaptive_target(scheduler: Scheduler, target_duration: float | None = None) -> int:
+        own_target = type(scheduler).adaptive_target(scheduler, target_duration)
+        claimed = sum(claim.count_workers() for claim in list_claims(scheduler))
+        return max(own_target, len(scheduler.workers), math.ceil(claimed))
+
+    class Claim(SchedulerPlugin):
+        """Raises the scheduler's adaptive target, until the keepalive task ``key`` is released.
+
+        Dask derives that target from its tasks, and so cannot see work that goes by RPC.
         """
 
         idempotent = True
 
-        async def start(self, scheduler: Any) -> None:
-            self.scheduler = scheduler
+        def __init__(self, key: tuple[str, int], n_threads: int, age_s: float) -> None:
+            self.key = key
+            self.n_threads = n_threads
+            self.age_s = age_s
 
-        def valid_workers_downscaling(self, scheduler: Any, workers: list[Any]) -> list[Any]:
-            return []
+        async def start(self, scheduler: Scheduler) -> None:
+            self.scheduler = scheduler
+            self.started_s = time.monotonic() - self.age_s
+            # Most clusters call the handler, but dask-gateway calls the method.
+            vars(scheduler)["adaptive_target"] = MethodType(adaptive_target, scheduler)
+            scheduler.handlers["adaptive_target"] = scheduler.adaptive_target
+
+        def count_workers(self) -> float:
+            """Return how many workers the job asks for now."""
+            n_workers = len(self.scheduler.workers)
+            if not (n_workers and self.n_threads):
+                return 0.0  # The keepalive task brings the first worker, which shows their size.
+            usable = self.n_threads * n_workers / self.scheduler.total_nthreads
+            n_doublings = (time.monotonic() - self.started_s) // _DOUBLING_S
+            # This is the minimum of the two, without an overflow.
+            return usable if n_doublings >= math.log2(usable) else math.exp2(n_doublings)
 
         def transition(self, key: Any, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
-            is_forgotten = finish == "forgotten" and type(key) is tuple
-            if is_forgotten and str(key[0]).startswith(KEEPALIVE_PREFIX):
-                self.scheduler.plugins.pop(key[0], None)
+            if finish != "forgotten" or key != self.key:
+                return
+            scheduler = self.scheduler
+            del scheduler.plugins[self.key[0]]
+            if not list_claims(scheduler):
+                del vars(scheduler)["adaptive_target"]
+                scheduler.handlers["adaptive_target"] = scheduler.adaptive_target
 
-    return KeepWorkers
+    return Claim

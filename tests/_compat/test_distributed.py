@@ -56,9 +56,6 @@ class Recorder(SchedulerPlugin):
     def remove_worker(self, scheduler, worker, *, stimulus_id, **kwargs):
         self.calls.append(("remove_worker", worker, stimulus_id))
 
-    def valid_workers_downscaling(self, scheduler, workers):
-        return []
-
     def events(self, topic):
         return [call[2] for call in self.calls if call[:2] == ("log_event", topic)]
 
@@ -339,8 +336,8 @@ def test_transition_hook_names_the_worker(client, worker, recorder):
     assert details["worker"] == worker.address
 
 
-def test_valid_workers_downscaling_hook(scheduler, recorder, run):
-    assert run(lambda: scheduler.workers_to_close(n=1)) == []
+def test_adaptive_target_handler(scheduler):
+    assert scheduler.handlers["adaptive_target"] == scheduler.adaptive_target
 
 
 def test_scheduler_subscribe_topic(client, scheduler, run):

@@ -113,7 +113,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
     stand_ins = {
         "WorkerRegistry": lambda *_: registry,
         "BlockManager": lambda _: blocks,
-        "claim_cluster": nullcontext,
+        "claim_cluster": lambda *_: nullcontext(),
         "shorten_batch_interval": nullcontext,
         "measure_link": lambda _: Link(0.0),
         "straggler_limit_s": lambda *_: 600.0,

@@ -21,13 +21,14 @@ IN_PROCESS = {"processes": False, "threads_per_worker": 1, "dashboard_address": 
 
 
 def state(client):
-    """Whether the scheduler is idle, how many workers it would close, and its plugins of ours."""
+    """Whether the scheduler is idle, whether it would shrink, and its plugins of ours."""
 
     def look(dask_scheduler):
         # Once more: changes since the last look count as work.
         idle_since = [dask_scheduler.check_idle() for _ in range(3)][-1]
         plugins = [name for name in dask_scheduler.plugins if "under-way" in name]
-        return idle_since is not None, len(dask_scheduler.workers_to_close(n=1)), len(plugins)
+        n_spare = len(dask_scheduler.workers) - dask_scheduler.handlers["adaptive_target"]()
+        return idle_since is not None, n_spare > 0, len(plugins)
 
     client.submit(int, pure=False).result(timeout=60)  # what the client has said before is heard
     return client.run_on_scheduler(look)
@@ -35,16 +36,52 @@ def state(client):
 
 def test_a_cluster_is_kept_while_some_job_is_present(until):
     with LocalCluster(n_workers=2, **IN_PROCESS) as cluster, Client(cluster) as client:
-        free = (True, 1, 0)
+        free = (True, True, 0)
         until(lambda: state(client) == free, "nothing happens")
         with Client(cluster.scheduler_address, set_as_default=False) as other:
             with claim_cluster(client):
                 left = claim_cluster(other)
                 left.__enter__()  # it ends with its client alone, as after a crash
-                assert state(client) == (False, 0, 2)
-            assert state(client) == (False, 0, 1)
+                assert state(client) == (False, False, 2)
+            assert state(client) == (False, False, 1)
         del left
         until(lambda: state(client) == free, "the cluster may go")
+
+
+def test_a_claim_asks_for_the_workers_that_it_can_use_and_vetoes_no_request(until):
+    with Client(n_workers=1, **IN_PROCESS | {"threads_per_worker": 2}) as client:
+        scheduler = client.cluster.scheduler
+        with claim_cluster(client, n_threads=10**12):
+            assert scheduler.adaptive_target() < 1000
+        with claim_cluster(client, n_threads=7, age_s=1e6):
+            until(lambda: scheduler.adaptive_target() == 4, "four workers are asked for")
+            # This is how dask-gateway and Kubernetes carry out `scale`.
+            assert len(scheduler.workers_to_close(n=1)) == 1
+
+
+@pytest.mark.slow
+def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(descent, problem, local, until):
+    def steer(event):
+        number = getattr(event, "round", None)
+        if number == 1:
+            until(lambda: len(cluster.scheduler.running) == 4, "the cluster has grown")
+        elif number == 5:
+            cluster.scale(2)
+            until(lambda: len(cluster.scheduler.workers) == 2, "the cluster has shrunk")
+            cluster.sync(adaptive.adapt)
+            assert len(cluster.plan) == 2
+
+    X = problem.lazy(problem.X)
+    y = problem.lazy(problem.two)
+    with LocalCluster(n_workers=0, **IN_PROCESS) as cluster, Client(cluster):
+        adaptive = cluster.adapt(minimum=0, maximum=4, interval="50ms")
+        fitted = descent(callbacks=[steer]).fit(X, y)
+        assert adaptive.maximum == 4
+        until(lambda: not cluster.scheduler.workers, "the workers are given back")
+    # A new worker gets blocks only once it has reported its version, which may take some rounds.
+    assert fitted.history_["workers"].iloc[5] > 1
+    assert fitted.history_["workers"].iloc[-1] <= 2
+    np.testing.assert_array_equal(fitted.coef_, descent(runtime=local).fit(X, y).coef_)
 
 
 def fit(X, folder):
