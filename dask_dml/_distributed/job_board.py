@@ -30,6 +30,7 @@ from dask_dml._distributed.driver import (
     PENDING,
     Assignment,
     Instruction,
+    LogMessage,
     drop_replicas,
     pickle_error,
     start_driver,
@@ -94,6 +95,12 @@ class _Job:
     def owner(self) -> str:
         """The name under which the job holds data on the scheduler, as if it were a client."""
         return f"dml-job-{self.token}"
+
+    def post(self, batch: bytes) -> None:
+        """Keep a batch of messages for the clients."""
+        self.batches.append(batch)
+        self.n_batches += 1
+        self.notify()
 
     def notify(self) -> None:
         """Wake up everything that is waiting for a change of this job."""
@@ -230,8 +237,7 @@ class JobBoard(SchedulerPlugin):
             return None
         job.client, job.holder = client, holder or job.holder
         if number > job.n_reports and batch:
-            job.batches.append(batch)
-            job.n_batches += 1
+            job.post(batch)
         job.n_reports = number
         if status != PENDING:
             self._end(job, status, outcome)
@@ -323,6 +329,9 @@ class JobBoard(SchedulerPlugin):
         """Return the worker that should host the next driver, or None if the job was cancelled."""
         limit_s = job.settings.policy.wait_for_workers_s
         deadline_s = time.monotonic() + limit_s
+        if not self._rank_workers(job):
+            text = f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s"
+            job.post(dumps([dumps(LogMessage(logger.name, logging.WARNING, text))]))
         while job.status == PENDING and not job.is_cancelled:
             if ranked := self._rank_workers(job):
                 return str(ranked[0].address)

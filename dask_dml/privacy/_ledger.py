@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import sqlite3
 import uuid
 from collections.abc import Iterator, Mapping
@@ -25,6 +26,10 @@ from dask_dml.errors import BudgetError, LedgerError
 from dask_dml.privacy._noise import to_epsilon, to_rho
 from dask_dml.privacy._queries import Sums
 
+logger = logging.getLogger(__name__)
+
+# Seconds after which a wait for the lock is logged, and after which it is given up.
+_LOCK_NOTICE_S = 5.0
 _LOCK_TIMEOUT_S = 600.0
 _TABLES = {
     "settings": "name TEXT PRIMARY KEY, value TEXT",
@@ -165,16 +170,27 @@ class Ledger:
         """Lock the ledger, and commit to disk on leaving, unless an exception is raised."""
         try:
             uri = f"{self.path.as_uri()}?mode=rw"
-            database = sqlite3.connect(uri, timeout=_LOCK_TIMEOUT_S, isolation_level=None, uri=True)
+            database = sqlite3.connect(uri, timeout=_LOCK_NOTICE_S, isolation_level=None, uri=True)
             with closing(database):
-                database.execute("PRAGMA synchronous = EXTRA")
-                database.execute("BEGIN IMMEDIATE")
+                self._lock(database)
                 yield database
                 database.execute("COMMIT")
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise LedgerError(
                 f"the ledger {self.path} cannot be used ({error}). If it is damaged, {_RESTORE}"
             ) from error
+
+    def _lock(self, database: sqlite3.Connection) -> None:
+        has_lock = _try_to_lock(database)
+        database.execute(f"PRAGMA busy_timeout = {1e3 * _LOCK_TIMEOUT_S:.0f}")
+        if has_lock:
+            return
+        reason = f"another process has locked the ledger {self.path}"
+        logger.warning("%s. Waiting for at most %g s", reason, _LOCK_TIMEOUT_S)
+        if not _try_to_lock(database):
+            raise LedgerError(
+                f"{reason} for {_LOCK_TIMEOUT_S:g} s: resume or end that process, and try again"
+            )
 
     def _verify(self, database: sqlite3.Connection) -> list[FitRecord]:
         """Check the checksum and the settings, and return the fits."""
@@ -227,3 +243,15 @@ def _append(database: sqlite3.Connection, table: str, *row: Any) -> None:
 def _hash_row(table: str, row: tuple[Any, ...]) -> int:
     text = json.dumps([table, *row], default=bytes.hex)
     return int.from_bytes(hashlib.sha256(text.encode()).digest())
+
+
+def _try_to_lock(database: sqlite3.Connection) -> bool:
+    """Begin a transaction. Returns False if another one outlasts the connection's timeout."""
+    try:
+        database.execute("PRAGMA synchronous = EXTRA")
+        database.execute("BEGIN IMMEDIATE")
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+            raise
+        return False
+    return True

@@ -159,4 +159,5 @@ def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, capl
         pytest.raises(NoWorkersError, match=r"for 1 s.*wait_for_workers_s"),
     ):
         call_entry_point(name, source)
+    assert "waiting for at most 1 s" in caplog.text.lower()
     assert_nothing_is_left(own_client.cluster.scheduler)

@@ -229,3 +229,14 @@ def test_nothing_else_can_read_a_private_table(used_ledger):
         with pytest.raises(IncompatibleError, match=r"directly to the fit of privacy\.Logistic"):
             call(table)
     assert len(table.fits) == 1
+
+
+def test_a_wait_for_a_locked_ledger_is_logged_and_ends(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("dask_dml.privacy._ledger._LOCK_NOTICE_S", 0.01)
+    monkeypatch.setattr("dask_dml.privacy._ledger._LOCK_TIMEOUT_S", 0.01)
+    table = open_table(make_patients(100), tmp_path / "ledger")
+    with closing(sqlite3.connect(tmp_path / "ledger", isolation_level=None)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        with pytest.raises(LedgerError, match=r"has locked the ledger.*end that process"):
+            privacy.LogisticRegression().fit(table, "died")
+    assert "Waiting for at most" in caplog.text
