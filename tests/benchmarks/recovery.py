@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import dask
@@ -20,6 +21,7 @@ from distributed import Client
 from figures import Figure, Part
 from fleet import watching_share
 from growth import in_turns
+from sklearn.pipeline import make_pipeline
 from works import cluster, persisted_rows
 
 import dask_dml as dml
@@ -30,6 +32,8 @@ from dask_dml.datasets import synthetic
 from dask_dml.errors import FitError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 from dask_dml.linear_model._objective.request import Request
+from dask_dml.metrics import accuracy_score
+from dask_dml.preprocessing import StandardScaler
 
 SIGNALS = {"SIGSTOP": 5.0, "SIGKILL": 1.5}
 REPEATS = 5
@@ -281,10 +285,35 @@ def bench_garbage(scale: float) -> Part:
     return Part(figures)
 
 
+def call_with_policy(call: Callable[[], object], policy: dml.FaultPolicy) -> None:
+    with dml.supervise(faults=policy):
+        call()
+
+
+def bench_supervision(scale: float) -> Part:
+    """Compare short calls on lazy rows with the fault monitor and without it."""
+    n_rows = int(100_000 * scale)
+    X, y = synthetic.higgs_like(n_rows, chunk_rows=n_rows // 8)
+    calls = {
+        "a scaler": partial(StandardScaler().fit, X),
+        "a metric": partial(accuracy_score, y, y),
+        "a pipeline": partial(make_pipeline(StandardScaler(), LogisticRegression()).fit, X, y),
+    }
+    figures = []
+    with cluster():
+        for name, call in calls.items():
+            unwatched = partial(call_with_policy, call, dml.FaultPolicy(monitor=False))
+            ratio, detail = in_turns(call, unwatched, turns=21)
+            what = f"{name} on {n_rows:,} lazy rows, time over that without the fault monitor"
+            figures.append(Figure(what, ratio, "x", 1.1, detail))
+    return Part(figures)
+
+
 BENCHES: dict[str, Callable[[float], Part]] = {
     "recovery": bench_recovery,
     "server": bench_server,
     "garbage": bench_garbage,
     "watching": bench_watching,
+    "supervision": bench_supervision,
     "scheduler": bench_scheduler,
 }
