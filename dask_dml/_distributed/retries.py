@@ -222,14 +222,14 @@ class RoundRecovery:
         missing = set(self.missing)
         attempts = [self.attempts[key] for key in keys if key in self.attempts]
         attempts = [attempt for attempt in attempts if missing.issuperset(attempt.blocks)]
-        here = {attempt.key for attempt in attempts}
-        here |= {key for key, attempt in self.live.items() if attempt.worker == worker}
+        shards_here = {attempt.shard for attempt in attempts}
+        shards_here |= {attempt.shard for attempt in self.live.values() if attempt.worker == worker}
         blocks = frozenset(block for attempt in attempts for block in attempt.blocks)
         self._deaths.record_death(worker, blocks, now_s)
         for attempt in attempts:
             shard = self._open.get(attempt.shard)
             if shard is not None and shard.is_isolated:
-                if len(here) == 1:
+                if len(shards_here) == 1:
                     shard.has_killed = True
                 else:
                     shard.is_in_doubt = True

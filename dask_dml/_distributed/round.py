@@ -364,7 +364,9 @@ class ClusterRound(Generic[A]):
         for report in self._executor.log.read_monitor():
             if report.blamed:
                 worker = report.event.worker
-                running = self._get_attempts_by_keys(report.processing[: report.threads])
+                # Tasks that only restore finished blocks must not hide the one that was running.
+                needed = [key for key in report.processing if self._get_attempts_by_keys([key])]
+                running = self._get_attempts_by_keys(needed[: report.threads])
                 called = [key for key, at in self._rpc_workers.items() if at == worker]
                 self._recovery.record_death(worker, [*running, *called], time.monotonic())
         self._recovery.record_out_of_memory(self._executor.monitor.out_of_memory)

@@ -111,6 +111,19 @@ def test_a_block_that_starts_killing_in_a_late_round_is_named(
         descent(callbacks=[on_round(4, spoilt.touch)]).fit(X, problem.lazy(problem.two))
 
 
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_a_block_that_exhausts_the_memory_while_it_is_loaded_is_named(client, problem, descent):
+    def fill_memory(number):
+        if kept := b"x" * (2**30 if number == 3 else 0):
+            threading.Event().wait()
+        return kept
+
+    X = with_hook(problem.lazy(problem.X), fill_memory)
+    with pytest.raises(FitError, match=r"block 3 of 8 is poison.* at its memory limit"):
+        descent().fit(X, problem.lazy(problem.two))
+
+
 @pytest.mark.slow
 def test_blocks_are_retried_alone_while_large_results_wait_on_the_workers(
     client, problem, descent, local, same_bits, on_round, streamed, tmp_path, monkeypatch
