@@ -63,9 +63,8 @@ SETTLE_S = 0.1
 # After this many workers have died on the same group of blocks, each block is retried separately to
 # find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
-# Workers may be too small once this many replacements have died at their memory limit without a
-# result. The original workers do not count, since earlier work may have filled their memory.
-_FUTILE_REPLACEMENTS = 2
+# Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
+_TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
 
 # Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
 AttemptKey = tuple[int, int]
@@ -405,20 +404,19 @@ class RoundRecovery:
     def _are_workers_too_small(self, healthy: Collection[str]) -> bool:
         """Whether workers and their replacements die at their memory limit whatever the block."""
         deaths = self._deaths.list_of(self._out_of_memory)
+        # The original workers alone prove nothing, since earlier work may have filled them up.
         replacements = [death for death in deaths if death.worker not in self._original_workers]
-        futile = [death for death in replacements if death.worker not in self._finished]
-        if len(futile) < _FUTILE_REPLACEMENTS or len(deaths) < self._policy.poison_deaths:
+        if not replacements or len(deaths) < self._policy.poison_deaths:
             return False
         if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
             return False  # That worker may be large enough to finish the round.
-        if 2 * len(self.missing) <= len(self._weights):
-            return False  # Most blocks do fit.
+        if all(self._out_of_memory[death.worker] <= _TINY_WORKER_BYTES for death in replacements):
+            return True
+        futile = [death for death in replacements if death.worker not in self._finished]
         suspects = [death.blocks for death in futile if death.blocks]
         blocks_differ = any(one.isdisjoint(other) for one, other in combinations(suspects, 2))
-        # We cannot tell which block a task of the user's graph loads. Workers below the
-        # recommended size do not get the benefit of that doubt.
-        are_tiny = all(self._out_of_memory[death.worker] < MIN_WORKER_BYTES for death in futile)
-        return blocks_differ or are_tiny
+        most_are_missing = 2 * len(self.missing) > len(self._weights)
+        return blocks_differ and most_are_missing
 
     def _blame_workers(self) -> Stop:
         workers = tuple(death.worker for death in self._deaths.list_of(self._out_of_memory))

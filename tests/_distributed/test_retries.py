@@ -511,6 +511,19 @@ def test_the_only_block_that_exhausts_the_memory_is_named(limit_bytes):
     assert "died at its memory limit" in stop.reason
 
 
+@pytest.mark.parametrize(("limit_bytes", "kind"), [(330e6, "workers-too-small"), (4e9, None)])
+def test_only_tiny_workers_are_too_small_if_each_finishes_a_block_first(limit_bytes, kind):
+    n_tasks = Counter()
+
+    def is_second_task(attempt):
+        n_tasks[attempt.worker] += 1
+        return n_tasks[attempt.worker] == 2
+
+    cluster = Cluster([("a", (block,)) for block in range(5)])
+    stop = run_out_of_memory(cluster, is_second_task, limit_bytes)
+    assert (stop and stop.kind) == kind
+
+
 def test_workers_whose_replacements_have_enough_memory_are_not_too_small():
     cluster = three_workers()
     assert run_out_of_memory(cluster, lambda attempt: "+" not in attempt.worker, 330e6) is None
