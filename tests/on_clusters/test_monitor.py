@@ -21,7 +21,7 @@ from support.clusters import workers_of
 from support.metadata import StandInMetadata
 
 from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
-from dask_dml._supervision.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
 from dask_dml._supervision.monitor_client import FaultMonitorWarning, MonitorClient
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml.errors import ClusterError
@@ -165,7 +165,9 @@ def test_a_death_at_the_memory_limit_is_told_from_other_deaths(chief, until):
         os.kill(pid_of(chief, killed), signal.SIGKILL)
         until(lambda: heard("worker-lost", killed), "the loss is reported")
         filling = chief.submit(fill_memory, workers=[full])
-        until(lambda: monitor.out_of_memory and heard("worker-lost", full), "the cause is reported")
+        # If its nanny sees the death before its connection closes, the worker is evicted.
+        until(lambda: {*LOSSES} & {*heard.kinds(full)}, "the second loss is reported")
+        until(lambda: monitor.out_of_memory, "the cause is reported")
         filling.cancel()
     assert monitor.out_of_memory == {full: 2**30}
     assert heard.kinds(full).count("worker-out-of-memory") == 1
