@@ -157,6 +157,7 @@ class RoundRecovery:
         self._numbers = count()
         self._finished: dict[str, list[Attempt]] = {}
         self._deaths = DeathLog()
+        self._frozen_replacements: list[str] = []  # since the last result
         self._original_workers: set[str] = set()
         self._out_of_memory: Mapping[str, int] = {}
         # The evidence that it takes to declare a block poison.
@@ -208,6 +209,7 @@ class RoundRecovery:
             return False, []
         attempt = shard.live.pop(key[1])
         attempt.ended_s = now_s
+        self._frozen_replacements.clear()
         self._finished.setdefault(attempt.worker, []).append(attempt)
         del self._open[key[0]]
         return True, [other.key for other in shard.live.values()]
@@ -232,6 +234,12 @@ class RoundRecovery:
                     shard.has_killed = True
                 else:
                     shard.is_in_doubt = True
+
+    def record_eviction(self, worker: str) -> None:
+        """Record that a frozen worker was removed. Dask then repeats its tasks, however often."""
+        # Any number of the original workers may freeze at once, as when a rack loses its network.
+        if worker not in self._original_workers:
+            self._frozen_replacements.append(worker)
 
     def record_out_of_memory(self, limits_bytes: Mapping[str, int]) -> None:
         """Record all workers that have died at their memory limit so far, with that limit."""
@@ -277,6 +285,8 @@ class RoundRecovery:
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
         if self._are_workers_too_small(healthy):
             return [self._blame_workers()]
+        if len(self._frozen_replacements) > self._policy.retries:
+            return [self._blame_freezes()]
         loads = _WorkerLoads(healthy or threads)
         for attempt in self.live.values():
             is_isolated = self._open[attempt.shard].is_isolated
@@ -422,6 +432,16 @@ class RoundRecovery:
         workers = tuple(death.worker for death in self._deaths.list_of(self._out_of_memory))
         reason = explain_small_workers([self._out_of_memory[worker] for worker in workers])
         return Stop("workers-too-small", self.missing, workers, reason)
+
+    def _blame_freezes(self) -> Stop:
+        workers = tuple(self._frozen_replacements)
+        reason = (
+            f"{len(workers)} new workers froze one after the other, and blocks "
+            f"{list_blocks(self.missing)} of {len(self._weights)} still have no result "
+            f"(FaultPolicy(retries={self._policy.retries})). Check the code that produces them, "
+            "and the workers' logs"
+        )
+        return Stop("retries-exhausted", self.missing, workers, reason)
 
     def _check_retries(self, shard: _Shard) -> Stop | None:
         """Return a `Stop` if the shard is out of retries."""

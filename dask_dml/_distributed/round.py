@@ -362,6 +362,8 @@ class ClusterRound(Generic[A]):
     def _record_deaths(self) -> None:
         """Record the worker deaths reported by the monitor, with the attempts each was running."""
         for report in self._executor.log.read_monitor():
+            if report.event.kind == "worker-evicted":
+                self._recovery.record_eviction(report.event.worker)
             if report.blamed:
                 worker = report.event.worker
                 # Tasks that only restore finished blocks must not hide the one that was running.

@@ -24,7 +24,7 @@ import dask_dml as dml
 from dask_dml._data.io.file_schema import File
 from dask_dml._data.io.read_frame import scan_files
 from dask_dml._supervision.monitor_client import FaultMonitorWarning
-from dask_dml.errors import ClusterError, NoWorkersError
+from dask_dml.errors import ClusterError, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate, mean_squared_error
 from dask_dml.model_selection import GridSearchCV
@@ -212,6 +212,19 @@ def test_a_partition_that_kills_its_workers_is_named(own_client, short_calm, fau
     with dml.supervise() as scope, pytest.raises(ClusterError, match=r"partition 3 of .* poison"):
         StandardScaler().fit(frame[["a", "b"]])
     assert "poison-block" in scope.faults["kind"].tolist()
+
+
+@pytest.mark.exhaustive
+def test_a_block_that_freezes_every_worker_ends_the_fit(own_client):
+    def read(block, block_id=None):
+        if block_id[0] == 3:
+            fail(get_worker(), "stopped")
+        return block
+
+    model = Ridge(runtime=dml.Runtime(faults=dml.FaultPolicy(confirm_s=1.0, retries=2)))
+    with pytest.raises(FitError, match="new workers froze") as raised:
+        model.fit(X.map_blocks(read, meta=X._meta), X[:, 0])
+    assert 3 in raised.value.blocks
 
 
 @pytest.mark.exhaustive
