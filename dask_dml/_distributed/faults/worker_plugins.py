@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -125,12 +125,10 @@ class Helpers:
         # and the nanny would then wait for the worker forever.
         while worker in workers and workers[worker].status == Status.init:
             await asyncio.sleep(_POLL_S)
-        function = _WORKER_IMPORT if server == worker else _NANNY_IMPORT
         for _ in range(_INSTALL_TIMES):
             async with self._install_slots:
-                # Import the package in a thread first. Otherwise unpickling the plugin imports it
-                # on the event loop, which blocks for seconds.
-                await self.ask(server, "run", _INSTALL_S, function=function, args=dumps(()))
+                # Unpickling the plugin imports this module on the event loop. A thread would not
+                # block the loop, but its imports could collide with those of arriving tasks.
                 reply = await self.ask(
                     server, op, _INSTALL_S, plugin=dumps(plugin), name=plugin.name
                 )
@@ -277,6 +275,7 @@ class WorkerHelper(WorkerPlugin):
             "dml_state": self.read_status,
         }
         worker.handlers.update(self._handlers)
+        make_interrupt_guard()(worker)
         # A worker without a nanny may be running inside the client's process.
         if getattr(worker, "nanny", None) is not None:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
@@ -336,9 +335,7 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
             del server.handlers[name]
 
 
-def importer(
-    run_id: str = "", names: Sequence[str] = FIRST_IMPORTED
-) -> Callable[..., Coroutine[Any, Any, str]]:
+def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
     The worker then ignores Ctrl-C and, if a ``run_id`` is given, answers that run's RPCs.
@@ -351,6 +348,7 @@ def importer(
     Returns a coroutine function that needs no arguments and returns the package version.
     """
     ignore_interrupts = make_interrupt_guard()
+    names = FIRST_IMPORTED
     version = __version__
 
     async def import_package(dask_worker: Any = None) -> str:
@@ -364,11 +362,10 @@ def importer(
         loop = asyncio.get_running_loop()
         thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
         try:
-            # The event loop will probably import `dask.array.core` to unpickle a task, so we import
-            # the same module first. If two threads enter a package through different modules, one
-            # of them may see a partially initialised module.
+            # If two threads enter a package through different modules, one of them may see a
+            # partially initialised module. The event loop enters this one to unpickle tasks.
             with suppress(ImportError):
-                await loop.run_in_executor(thread, importlib.import_module, "dask.array.core")
+                importlib.import_module("dask.array")
             first, *_ = [
                 await loop.run_in_executor(thread, importlib.import_module, name) for name in names
             ]
@@ -379,8 +376,3 @@ def importer(
         return str(first.__version__)
 
     return import_package
-
-
-_WORKER_IMPORT = dumps(importer())
-# A nanny needs no kernels, and may be a part of the user's own process.
-_NANNY_IMPORT = dumps(importer(names=("dask_dml", __name__)))
