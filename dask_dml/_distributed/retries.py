@@ -44,7 +44,7 @@ from itertools import combinations, count
 
 from dask_dml._distributed.deaths import DeathLog
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._utils.worker_memory import MIN_WORKER_BYTES, explain_small_workers
+from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 
 # Speculative copies of straggling tasks start once this fraction of a round's data is done.
 _QUORUM = 0.75
@@ -63,8 +63,6 @@ SETTLE_S = 0.1
 # After this many workers have died on the same group of blocks, each block is retried separately to
 # find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
 DEATHS_TO_SPLIT = 2
-# Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
-_TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
 
 # Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
 AttemptKey = tuple[int, int]
@@ -420,7 +418,7 @@ class RoundRecovery:
             return False
         if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
             return False  # That worker may be large enough to finish the round.
-        if all(self._out_of_memory[death.worker] <= _TINY_WORKER_BYTES for death in replacements):
+        if all(self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacements):
             return True
         futile = [death for death in replacements if death.worker not in self._finished]
         suspects = [death.blocks for death in futile if death.blocks]

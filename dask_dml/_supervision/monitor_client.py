@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 import warnings
@@ -37,6 +38,7 @@ from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_faul
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import Shortage, fetch_shortage
 from dask_dml._utils.version import __version__
+from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -99,6 +101,7 @@ class MonitorClient:
         # Maps each worker that has died at its memory limit to that limit, in bytes. A worker may
         # appear here shortly before or after its loss is reported.
         self.out_of_memory: Mapping[str, int] = {}
+        self._out_of_memory_s = -math.inf  # when the last of them was reported
         self.has_workers = False  # whether some worker was running at the monitor's last message
         self.is_watching = False
         self._refusal = ""  # the scheduler's error, if it has rejected the monitor
@@ -153,6 +156,18 @@ class MonitorClient:
         for report in self._reports.copy():
             if report.event.kind == "monitor-failed":
                 self._warn_of_failure(report.event)
+
+    def check_worker_size(self, since_s: float) -> None:
+        """Raise ClusterError if tiny workers keep dying at their memory limit, whatever they run.
+
+        At least one of them must have died after the monotonic time ``since_s``.
+        """
+        limits_bytes = [each for each in self.out_of_memory.values() if each <= TINY_WORKER_BYTES]
+        if len(limits_bytes) >= self._policy.poison_deaths and self._out_of_memory_s > since_s:
+            reason = explain_small_workers(limits_bytes)
+            action = "the computation was stopped"
+            self.publish(FaultEvent(time.time(), "workers-too-small", "", reason, action))
+            raise ClusterError(reason)
 
     def fetch_shortage(self) -> Shortage | None:
         """Return the reason why no worker can make progress on this client's tasks, if any."""
@@ -210,6 +225,7 @@ class MonitorClient:
         self.unavailable = frozenset(message["unavailable"])
         if limit_bytes := message.get("memory_limit_bytes"):
             self.out_of_memory = {**self.out_of_memory, message["worker"]: limit_bytes}
+            self._out_of_memory_s = time.monotonic()
 
     def close(self, limit_s: float = _CLOSE_S) -> None:
         """Unregister this run, waiting at most ``limit_s`` for it. This may be called again."""

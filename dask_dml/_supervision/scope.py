@@ -184,6 +184,7 @@ class Scope:
 
     def wait(self, client: Client, reply: Future[Any]) -> None:
         """Wait for a blocking call of a client, as long as the cluster can make progress."""
+        started_s = time.monotonic()
         timer = ShortageTimer(
             self.policy.wait_for_workers_s,
             report=lambda event: self.watch(client).publish(event),
@@ -196,6 +197,7 @@ class Scope:
             with _checking(), suppress(OSError):
                 monitor = self.watch(client)
                 monitor.warn_of_failures()
+                monitor.check_worker_size(since_s=started_s)
                 timer.update(monitor.fetch_shortage())
 
         wait_for_reply(client, reply, self.policy.scheduler_silence_s, check_workers)

@@ -6,6 +6,8 @@ from collections.abc import Collection
 
 # Libraries and compiled kernels alone fill about half of a worker of this size.
 MIN_WORKER_BYTES = 1_000_000_000
+# Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
+TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
 
 
 def explain_small_workers(limits_bytes: Collection[int]) -> str:

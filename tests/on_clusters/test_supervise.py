@@ -240,6 +240,24 @@ def test_a_file_that_is_too_large_for_the_workers_is_named(own_client):
 
 
 @pytest.mark.exhaustive
+def test_tiny_workers_are_too_small_whatever_the_task(nannies_done):
+    def fill_memory(_):
+        content = b"x" * 450_000_000
+        threading.Event().wait(DEADLINE_S)
+        del content
+
+    options = {"threads_per_worker": 1, "memory_limit": "450MB", "dashboard_address": ":0"}
+    policy = dml.FaultPolicy(loss_probability=1.0)
+    with Client(n_workers=3, **options) as client:
+        with (
+            dml.supervise(faults=policy),
+            pytest.raises(ClusterError, match=r"^the workers are too small.*450 MB"),
+        ):
+            dask.compute(*map(dask.delayed(fill_memory), range(50)))
+        nannies_done(client.cluster, client)
+
+
+@pytest.mark.exhaustive
 def test_a_long_task_outlasts_a_wave_that_follows_it(own_client):
     workers = own_client.cluster.scheduler.workers
     with dml.supervise():
