@@ -35,7 +35,8 @@ from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._distributed.link import measure_link
 from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
-from dask_dml._supervision.fault_events import TOPIC, FaultEvent
+from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
+from dask_dml._supervision.scope import Scope
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.chaos import KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
@@ -83,6 +84,16 @@ def doctor_command(dataset: str | None) -> None:
 
 
 def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Finding]]:
+    with Scope() as scope:
+        yield from _run_checks(client, dataset)
+    # A check that waits for a frozen worker has it replaced, and then passes.
+    for event, _ in scope.list_faults():
+        if event.kind in LOSSES:
+            observation = f"{event.worker} was lost during these checks: {event.evidence}"
+            yield "workers", (observation, "look at its logs and its machine, and check again")
+
+
+def _run_checks(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, Finding]]:
     yield "versions", _check_versions(client)
     if client is None:
         print_status(

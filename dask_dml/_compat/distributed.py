@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import dask
 from dask.utils import parse_timedelta
-from distributed import Client, Future, LocalCluster, Nanny, SpecCluster, Status, Worker
+from distributed import Client, Future, LocalCluster, Nanny, Scheduler, SpecCluster, Status, Worker
 from distributed.client import _current_client
 from distributed.metrics import monotonic
 from distributed.protocol.pickle import dumps, loads
@@ -67,6 +67,7 @@ __all__ = [
     "restore_workers",
     "run_on_worker",
     "run_without_waiting",
+    "runs_its_scheduler",
     "runs_its_workers",
     "shorten_batch_interval",
     "task_pool",
@@ -267,6 +268,11 @@ def connect_from_worker(worker: Worker) -> Client:
 def adopt_keys(client: Client, keys: Iterable[Hashable]) -> None:
     """Have the scheduler report to a client on futures that it created from their keys alone."""
     client._send_to_scheduler({"op": "client-desires-keys", "keys": [*keys], "client": client.id})
+
+
+def runs_its_scheduler(client: Client) -> bool:
+    """Whether a client's scheduler is a part of this process."""
+    return isinstance(getattr(client.cluster, "scheduler", None), Scheduler)
 
 
 def runs_its_workers(client: Client) -> bool:

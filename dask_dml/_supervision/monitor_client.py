@@ -26,6 +26,7 @@ from dask_dml._compat.distributed import (
     install_scheduler_plugin,
     is_connected,
     loads,
+    runs_its_scheduler,
 )
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
@@ -316,8 +317,11 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
         if (known := _monitors.get(client)) is not None:
             return known
         monitors = _monitors[client] = set()
+        is_logged_here = runs_its_scheduler(client)
 
         def receive(event: tuple[float, Any]) -> None:
+            if monitors and not is_logged_here:
+                log_fault(FaultEvent.from_message(event[1]))
             for monitor in tuple(monitors):
                 monitor.receive(event[1])
 

@@ -16,11 +16,13 @@ import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 import pytest
+from click.testing import CliRunner
 from distributed import Client, Event, get_worker, wait
 from support.clusters import DEADLINE_S, kill, wait_until
 from support.tripwire import TABLE, Source, fail, make_partition
 
 import dask_dml as dml
+from dask_dml._cli import main
 from dask_dml._data.io.file_schema import File
 from dask_dml._data.io.read_frame import scan_files
 from dask_dml._supervision.monitor_client import FaultMonitorWarning
@@ -125,6 +127,23 @@ def test_a_fault_before_training_is_reported_by_the_model_and_the_scope(own_clie
         assert faults.query("kind == 'worker-evicted'")["round"].tolist() == [-1]
     assert scope.faults.dtypes.equals(model.faults_.dtypes)
     assert "worker-evicted" not in later.faults_["kind"].tolist()
+
+
+def test_events_of_a_scheduler_elsewhere_are_logged_here(threaded, monkeypatch, caplog):
+    monkeypatch.setattr("dask_dml._distributed.faults.scheduler_plugin.log_fault", lambda _: None)
+    with Client(threaded.scheduler.address), dml.supervise() as scope:
+        threaded.loop.add_callback(monitor_of(threaded).publish, "worker-lost", "w", "gone", "none")
+        wait_until(lambda: "worker-lost" in scope.faults["kind"].tolist(), "the event has arrived")
+    assert caplog.text.count("worker-lost w: gone") == 1
+
+
+@pytest.mark.exhaustive
+def test_the_doctor_names_a_frozen_worker(own_client):
+    worker, pid = min(own_client.run(os.getpid).items())
+    os.kill(pid, signal.SIGSTOP)
+    result = CliRunner().invoke(main, ["doctor", "--scheduler", own_client.scheduler.address])
+    assert f"{worker} was lost during these checks" in result.output
+    assert result.exit_code == 1
 
 
 # -- deadlines ------------------------------------------------------------------------------------
@@ -296,13 +315,13 @@ def test_an_asynchronous_client_needs_a_thread(threaded):
         with dml.supervise():
             return mean_squared_error(X[:, 0], X[:, 0])
 
-    async def main():
+    async def score_twice():
         async with Client(threaded.scheduler.address, asynchronous=True):
             with pytest.raises(ClusterError, match=r"asyncio\.to_thread"):
                 score()
             return await asyncio.to_thread(score)
 
-    assert asyncio.run(main()) == 0.0
+    assert asyncio.run(score_twice()) == 0.0
 
 
 @pytest.mark.slow
