@@ -255,7 +255,9 @@ class RoundRecovery:
         """Record that an attempt failed for a possibly transient reason, so it can be retried."""
         shard = self._open.get(key[0])
         if shard is not None and shard.live.pop(key[1], None) is not None:
-            shard.n_failed += 1
+            # Duplicates fail together if the task that loads their block does. That is one failure.
+            if now_s >= shard.not_before_s:
+                shard.n_failed += 1
             shard.failure = reason
             shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
             if shard.is_isolated:

@@ -657,3 +657,14 @@ class AnyRound(RuleBasedStateMachine):
 
 AnyRound.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 TestAnyRound = AnyRound.TestCase
+
+
+def test_duplicates_that_fail_together_use_up_one_retry():
+    recovery = RoundRecovery(FaultPolicy(retries=1), [1.0])
+    threads = {"a": 1, "b": 1}
+    (first,) = recovery.start([("a", (0,))], 0.0)
+    (duplicate,) = recovery.plan_attempts(1.0, threads, unavailable={"a"})
+    recovery.record_failure(first.key, 2.0)
+    recovery.record_failure(duplicate.key, 2.0)
+    (retry,) = recovery.plan_attempts(3.0, threads, unavailable=())
+    assert retry.kind == "work-resubmitted"
