@@ -638,9 +638,11 @@ class FaultMonitor(SchedulerPlugin):
         watched.reason = ("worker-evicted", evidence)
         watched.is_condemned = True
         stream = scheduler.stream_comms.get(worker)
-        # `expected=True` keeps Dask from counting this as a failure of the worker's tasks.
+        # `expected=True` keeps Dask from counting this as a failure of the worker's tasks. But a
+        # death at the memory limit is one, even if we learn of it before the connection closes.
+        is_expected = worker not in self._graphs.out_of_memory
         await scheduler.remove_worker(
-            worker, stimulus_id=f"dml-evict-{time.time()}", expected=True, close=False
+            worker, stimulus_id=f"dml-evict-{time.time()}", expected=is_expected, close=False
         )
         if stream is not None:
             # Close the old worker's connection now. Dask removes a worker by address when its
@@ -718,7 +720,7 @@ class FaultMonitor(SchedulerPlugin):
 
 def _explain_loss(stimulus_id: str) -> str:
     """Translate Dask's stimulus ID into the reason why it removed a worker."""
-    if stimulus_id.startswith("nanny-close"):
+    if stimulus_id.startswith(("nanny-close", "dml-evict")):
         return "its nanny reports that the process has ended"
     if stimulus_id.startswith("check-worker-ttl"):
         return "Dask received no heartbeat for distributed.scheduler.worker-ttl"
