@@ -17,7 +17,7 @@ from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from distributed import Future, KilledWorker
+from distributed import Client, Future, KilledWorker
 
 from dask_dml._compat.distributed import (
     cancel_keys,
@@ -45,6 +45,9 @@ if TYPE_CHECKING:
     from dask_dml._distributed.executor import ClusterExecutor
 
 A = TypeVar("A", bound=Summable)
+# The results of some tasks, or the error of one. This is decided once, in the client's event loop,
+# since the status of a future can change between any two lines of another thread.
+Outcome = list[Any] | BaseException
 
 # A query larger than this is uploaded to one worker only, and the others fetch it from there.
 _INLINE_BYTES = 64 * 1024
@@ -64,7 +67,7 @@ class AttemptTasks:
     """The futures of an `Attempt`'s results, and the background job that fetches those results."""
 
     futures: tuple[Future[Any], ...]
-    fetch: ThreadFuture[list[Any]]
+    fetch: ThreadFuture[Outcome]
 
     @property
     def statuses(self) -> set[str | None]:
@@ -235,15 +238,22 @@ class ClusterRound(Generic[A]):
         waits for the tasks to finish, and returns their futures.
         """
         # Results bypass the scheduler if the workers are near this process.
-        client, is_direct = self._executor.client, self._executor.link.is_near or None
+        is_direct = self._executor.link.is_near or None
+        client = self._executor.client
 
-        async def fetch() -> list[Any]:
+        async def fetch() -> Outcome:
             # We wait first because `gather` leaks asyncio tasks if it is cancelled while waiting.
-            while any(future.status in ("pending", "lost") for future in futures):
-                await wait_in_loop(client, futures)
-            if keep_remote or any(future.status != "finished" for future in futures):
+            if (error := await _wait_for_error(client, futures)) is not None:
+                return error
+            if keep_remote:
                 return [*futures]
-            return await gather_shielded(client, futures, is_direct)
+            try:
+                return await gather_shielded(client, futures, is_direct)
+            except Exception:
+                # A result may have been lost on the way, and its task may then have failed.
+                if (error := await _find_error(futures)) is not None:
+                    return error
+                raise
 
         return AttemptTasks(tuple(futures), in_loop(client, fetch()))
 
@@ -257,17 +267,16 @@ class ClusterRound(Generic[A]):
             tasks = self._tasks.get(key)
             if tasks is None or tasks.fetch is not fetch:
                 continue  # another attempt at this shard finished first
-            if "error" in tasks.statuses:
-                self._handle_failure(key)
-                continue
-            results = fetch.result()
-            if key == _SUM:
-                for stored_key, result in zip(self._stop_adding(), results[0], strict=True):
+            outcome = fetch.result()
+            if isinstance(outcome, BaseException):
+                self._handle_failure(key, outcome)
+            elif key == _SUM:
+                for stored_key, result in zip(self._stop_adding(), outcome[0], strict=True):
                     self._record_result(stored_key, [result])
             elif self._is_large:
                 self._add_on_workers(key)
             else:
-                self._record_result(key, results)
+                self._record_result(key, outcome)
 
     def _record_result(self, key: AttemptKey, results: Sequence[Any]) -> None:
         """Add an attempt's result to the total, and cancel other attempts at the same blocks.
@@ -337,10 +346,8 @@ class ClusterRound(Generic[A]):
         for stored in self._stop_adding():
             self._tasks[stored] = self._start_fetch(self._tasks[stored].futures)
 
-    def _handle_failure(self, key: AttemptKey) -> None:
+    def _handle_failure(self, key: AttemptKey, error: BaseException) -> None:
         """Arrange a retry if the task's worker died or ran out of memory; otherwise re-raise."""
-        failed = next(future for future in self._tasks[key].futures if future.status == "error")
-        error: BaseException = failed.exception()
         if not isinstance(error, KilledWorker | MemoryError):
             raise error
         if key == _SUM:
@@ -561,6 +568,26 @@ class ClusterRound(Generic[A]):
         run_id = self._executor.run_id
         message = f"{name} of run {run_id} could not be finished: {what}"
         return FitError(message, run_id, self._number, tuple(blocks), worker or None)
+
+
+async def _wait_for_error(client: Client, futures: Sequence[Future[Any]]) -> BaseException | None:
+    """Wait until all tasks have ended, and return the error of one, or None if all succeeded.
+
+    Raises `CancelledError` if a task is cancelled, or has been before this call.
+    """
+    await wait_in_loop(client, futures)
+    # One result can be lost while we wait for another.
+    while any(future.status in ("pending", "lost") for future in futures):
+        await wait_in_loop(client, futures)
+    return await _find_error(futures)
+
+
+async def _find_error(futures: Sequence[Future[Any]]) -> BaseException | None:
+    for future in futures:
+        if future.status == "error":
+            error: BaseException = await future.exception()
+            return error
+    return None
 
 
 def add_shards(

@@ -19,7 +19,9 @@ from support.clusters import workers_of
 
 import dask_dml as dml
 from dask_dml._data.packing import FIRST_IMPORTED
+from dask_dml._distributed.round import ClusterRound
 from dask_dml._engine.loop import RoundEnded
+from dask_dml._supervision.client import wait_for_futures
 from dask_dml._supervision.fault_events import TOPIC
 
 
@@ -220,15 +222,32 @@ def test_a_worker_that_is_retired_gives_its_blocks_away(
     assert "retired" in lost["evidence"].iloc[0]
 
 
+@pytest.fixture
+def slow_driver(client, monkeypatch):
+    """Let every task of a round end before the driver starts to wait for it."""
+    start_fetch = ClusterRound._start_fetch
+
+    def start_late(round_, futures, *options):
+        wait_for_futures(client, futures, clusters.DEADLINE_S)
+        return start_fetch(round_, futures, *options)
+
+    monkeypatch.setattr(ClusterRound, "_start_fetch", start_late)
+
+
 @pytest.mark.slow
-def test_scattered_data_that_is_lost_ends_the_fit(client, problem, descent, kill, on_round):
+@pytest.mark.parametrize("is_driver_slow", [False, True])
+def test_scattered_data_that_is_lost_ends_the_fit(
+    client, problem, descent, kill, on_round, request, is_driver_slow
+):
     """Nobody can make it again; the error says so."""
+    if is_driver_slow:
+        request.getfixturevalue("slow_driver")
     futures = client.scatter([problem.X[:500], problem.X[500:]], direct=False, hash=False)
     X = da.concatenate(
         [da.from_delayed(dask.delayed(part), shape=(500, 6), dtype=float) for part in futures]
     )
     y = problem.lazy(problem.two, rows=500)
-    with pytest.raises(dml.errors.FitError) as raised:
+    with pytest.raises(dml.errors.FitError, match="scattered data cannot be recomputed") as raised:
         descent(callbacks=[on_round(1, kill)]).fit(X, y)
     assert raised.value.blocks
     assert raised.value.run
