@@ -19,6 +19,7 @@ import reprlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from contextvars import copy_context
 from dataclasses import dataclass, replace
@@ -63,7 +64,7 @@ from dask_dml._distributed.driver import current_driver
 from dask_dml._supervision.client import is_in_task
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.warning_redirect import redirect_warnings
-from dask_dml.errors import DaskDMLError
+from dask_dml.errors import ClusterError, DaskDMLError
 from dask_dml.feature_extraction import text
 from dask_dml.linear_model._penalty_search import (
     SUMMED_SCORES,
@@ -404,13 +405,19 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
             future = client.sync(anext, completed)  # Unlike `next`, this has the scope's deadline.
             if (driver := current_driver()) is not None:
                 driver.check_stopped()
-            if future.status == "finished":
+            number = numbers[future]
+            try:
+                # If the result has been lost meanwhile, this waits until Dask has it again.
                 result, caught = future.result()
-                for message, category in caught:
-                    warn_at_call_site(message, category)
-                yield numbers[future], result
-            elif future.status == "error" and isinstance(future.exception(), KilledWorker):
-                future.result()  # A fit that exhausts the workers' memory would do so here too.
+            except (KilledWorker, CancelledError, ClusterError):
+                raise  # Not here instead: a fit that exhausts a worker's memory might exhaust ours.
+            except Exception as error:  # noqa: BLE001 - the caller repeats the fit
+                logger.info("%s failed on a worker, and runs here: %r", fits[number].name, error)
+                continue
+            future.release()  # Dask would otherwise repeat the fit if its worker were lost.
+            for message, category in caught:
+                warn_at_call_site(message, category)
+            yield number, result
 
 
 def _run_in_task(fit: _Fit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:

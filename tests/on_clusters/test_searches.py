@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+import signal
 from pathlib import Path
 from uuid import uuid4
 
@@ -11,13 +14,15 @@ import numpy as np
 import pandas as pd
 import pytest
 from sklearn.base import clone
+from sklearn.dummy import DummyRegressor
 from sklearn.pipeline import make_pipeline
-from support.clusters import wait_until
+from support.clusters import wait_until, workers_of
 
 from dask_dml.chaos import compare
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV, cross_val_predict
 from dask_dml.model_selection import _cache as keeping
+from dask_dml.model_selection._joblib_backend import SharedPasses
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
 
@@ -35,6 +40,39 @@ def test_a_search_has_the_same_bits_while_workers_are_killed(client):
 
     (trial,) = compare(fit, client, seeds=[0], length_s=3.0)
     assert trial.is_same, trial
+
+
+@pytest.mark.slow
+def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp_path, monkeypatch):
+    scheduler = client.cluster.scheduler
+    pids = client.run(os.getpid)
+    finish = SharedPasses._finish
+    n_finished = itertools.count(1)
+
+    def score_by_process(*_):
+        (tmp_path / uuid4().hex).touch()
+        return os.getpid()
+
+    def are_all_computed():
+        return not any(worker.processing for worker in scheduler.workers.values())
+
+    def lose_workers_after_two_fits(*arguments):
+        finish(*arguments)
+        if next(n_finished) == 2:
+            wait_until(lambda: len([*tmp_path.iterdir()]) == 6, "all fits are scored")
+            wait_until(are_all_computed, "all fits have ended")
+            client.submit(int, pure=False).result()  # Our releases arrive before this task.
+            for fault in (signal.SIGSTOP, signal.SIGKILL):  # Neither may take over from the other.
+                for pid in pids.values():
+                    os.kill(pid, fault)
+            wait_until(lambda: not pids.keys() & workers_of(client), "the workers are lost")
+
+    monkeypatch.setattr(SharedPasses, "_finish", lose_workers_after_two_fits)
+    search = GridSearchCV(DummyRegressor(), {}, cv=6, scoring=score_by_process, refit=False)
+    search.fit(np.zeros((60, 2)), np.arange(60.0))
+    scores = [search.cv_results_[f"split{split}_test_score"][0] for split in range(6)]
+    assert os.getpid() not in scores
+    assert len([*tmp_path.iterdir()]) == 6 + 4
 
 
 @pytest.mark.slow
