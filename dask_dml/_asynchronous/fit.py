@@ -97,8 +97,9 @@ class _SweepReporter:
         self._pending: deque[Sweep] = deque()
         self._busy_fractions: dict[str, float] = {}
         self._bytes_per_s = 0.0
+        self._n_fetched = 0
+        self._next_number = 0  # follows the sweep that was reported last
         # These are the totals of the sweeps that have been reported.
-        self._n_sweeps = 0
         self._elapsed_s = 0.0
         self._passes = 0.0
         self._nbytes = 0
@@ -106,11 +107,12 @@ class _SweepReporter:
 
     def fetch(self) -> TrainingStatus | None:
         """Queue the new sweeps. Return the status, or None if the rendezvous does not reply."""
-        request = Message("status", {"first_sweep": self._n_sweeps + len(self._pending)})
+        request = Message("status", {"first_sweep": self._n_fetched})
         reply = self._handle.ask_rendezvous(request, _REQUEST_S)
         if reply is None:
             return None
         status = TrainingStatus(**reply.values)
+        self._n_fetched += len(status.sweeps)
         self._pending.extend(map(Sweep._make, status.sweeps))
         self._busy_fractions = status.busy_fractions
         self._bytes_per_s = status.bytes_per_s
@@ -135,22 +137,26 @@ class _SweepReporter:
         self._busy_fractions = {worker: each / total_s for worker, each in whole.busy_s.items()}
         self._bytes_per_s = whole.nbytes / total_s
         n_sweeps = len(result.objectives)
-        # A fit that fell back to an earlier state may end on a sweep that was already reported.
-        first = min(self._n_sweeps, n_sweeps - 1) if whole.faults else self._n_sweeps
-        for number in range(first, n_sweeps):
-            n_left = n_sweeps - number
-            if self._pending and n_left > 1:
-                sweep = self._pending.popleft()
-            else:
-                sweep = Sweep(
-                    number=number,
-                    objective=float(result.objectives[number]),
-                    passes=self._passes + (result.passes - self._passes) / n_left,
-                    ended_s=self._elapsed_s + (total_s - self._elapsed_s) / n_left,
-                )
-            faults = whole.faults if n_left == 1 else ()
+        last = max(n_sweeps - 1, 0)
+
+        def report(sweep: Sweep) -> None:
+            faults = whole.faults if sweep.number == last else ()
             cost = replace(self._take_cost(sweep), faults=faults, placement=whole.placement)
             self._rounds.add_sweep(self._what, sweep, cost)
+
+        for sweep in self._pending:
+            if sweep.number < last:
+                report(sweep)
+        # The history ends with the result, even if a lost peer had got further.
+        for number in range(min(self._next_number, last), n_sweeps):
+            n_left = n_sweeps - number
+            sweep = Sweep(
+                number=number,
+                objective=float(result.objectives[number]),
+                passes=self._passes + (result.passes - self._passes) / n_left,
+                ended_s=self._elapsed_s + (total_s - self._elapsed_s) / n_left,
+            )
+            report(sweep)
 
     def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
         """Return what was spent since the previous sweep, and add it to the totals."""
@@ -162,7 +168,7 @@ class _SweepReporter:
             unreported_s = fraction * sweep.ended_s - self._busy_s[worker]
             busy_s[worker] = min(max(unreported_s, 0.0), seconds)
             self._busy_s[worker] += busy_s[worker]
-        self._n_sweeps += 1
+        self._next_number = sweep.number + 1
         self._elapsed_s += seconds
         self._passes += passes
         self._nbytes += nbytes

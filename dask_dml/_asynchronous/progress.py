@@ -78,6 +78,8 @@ class ProgressBoard:
         self._now = now
         self._started_s = now()
         self._sweeps: list[Sweep] = []
+        self._next_number = 0
+        self._reporter = ""  # the address of the peer whose sweeps the board follows
         self._latest: dict[str, Heartbeat] = {}
         # For each peer, what to add to its clock to get the time since training began.
         self._offsets_s: dict[str, float] = {}
@@ -89,12 +91,19 @@ class ProgressBoard:
         return min(max(interval_s, _MIN_HEARTBEAT_S), _MAX_HEARTBEAT_S)
 
     def record(self, heartbeat: Heartbeat) -> None:
-        """Store a heartbeat. A sweep that is sent again or repeated after a fault counts once."""
+        """Store a heartbeat. A sweep that is sent again, also by another peer, counts once."""
         elapsed_s = self._now() - self._started_s
         offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
         self._latest[heartbeat.address] = heartbeat
-        for sweep in map(Sweep._make, heartbeat.sweeps):
-            if sweep.number == len(self._sweeps):
+        sweeps = [*map(Sweep._make, heartbeat.sweeps)]
+        if sweeps and self._reporter not in self._latest:
+            # Training may have fallen back with the lost peer, even to its start.
+            self._next_number = min(self._next_number, sweeps[-1].number + 1)
+            self._reporter = heartbeat.address
+        for sweep in sweeps:
+            if sweep.number == self._next_number:
+                self._next_number += 1
+                self._reporter = heartbeat.address
                 self._sweeps.append(sweep._replace(ended_s=sweep.ended_s + offset_s))
 
     def remove_worker(self, worker: str) -> None:
@@ -102,7 +111,7 @@ class ProgressBoard:
         self._latest = {at: each for at, each in self._latest.items() if each.worker != worker}
 
     def get_status(self, first_sweep: int, n_blocks: int) -> TrainingStatus:
-        """Return the status of the fit, with the sweeps from number ``first_sweep`` onwards."""
+        """Return the status of the fit, without the first ``first_sweep`` recorded sweeps."""
         fractions = defaultdict(list)
         bytes_per_s = 0.0
         for address, heartbeat in self._latest.items():

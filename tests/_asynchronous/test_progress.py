@@ -27,3 +27,13 @@ def test_sweeps_count_once_and_keep_their_times_when_another_peer_takes_over():
     assert [(sweep.number, sweep.ended_s) for sweep in status.sweeps] == [(1, 3.0), (2, 7.0)]
     assert status.busy_fractions == {"second": 0.25}
     assert status.bytes_per_s == 10.0
+
+
+def test_reports_go_on_when_training_starts_again():
+    board = ProgressBoard(lambda: 0.0)
+    board.record(make_heartbeat("first", sent_s=0.0, ends_s=[0.0] * 500))
+    board.remove_worker("first")
+    for n_sweeps in (1, 3, 3):
+        board.record(make_heartbeat("second", sent_s=0.0, ends_s=[0.0] * n_sweeps))
+    status = board.get_status(first_sweep=499, n_blocks=2)
+    assert [sweep.number for sweep in status.sweeps] == [499, 1, 2]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import threading
 
 import pytest
@@ -43,6 +45,24 @@ def test_a_callback_ends_an_endless_fit(fit_until_stopped, plan, driver, make):
 @pytest.mark.parametrize("transport", ["udp", "mq"])
 def test_a_stopped_fit_closes_its_transport(fit_until_stopped, transport):
     fit_until_stopped(make_endless_sgd, stop_in_round_2, consistency="async", transport=transport)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("plan", ["async", "peer-to-peer"])
+def test_a_callback_follows_a_fit_that_has_lost_all_workers(client, fit_until_stopped, plan):
+    pids = client.run(os.getpid).values()
+
+    def stop_after_restart(event):
+        if not isinstance(event, RoundEnded):
+            return
+        if event.round == 200:
+            for pid in pids:
+                os.kill(pid, signal.SIGKILL)
+        if event.round > 200 > event.n_iter:
+            raise InterruptedError("enough")
+        assert event.round < 1_000, "the repeated sweeps were not reported"
+
+    fit_until_stopped(make_endless_sgd, stop_after_restart, **PLANS[plan])
 
 
 def test_the_dashboard_shows_the_rounds_of_a_running_fit(client, fit_until_stopped):
