@@ -93,7 +93,12 @@ class _SweepReporter:
         self._handle = handle
         self._rounds = rounds
         self._what = what
-        self._watchdog = Watchdog(rounds.run.run_id, rounds.run.n_blocks, handle.wait_for_workers_s)
+        self._watchdog = Watchdog(
+            rounds.run.run_id,
+            n_blocks=rounds.run.n_blocks,
+            wait_for_workers_s=handle.network.wait_for_workers_s,
+            is_any_task_running=handle.is_any_task_running,
+        )
         self._pending: deque[Sweep] = deque()
         self._busy_fractions: dict[str, float] = {}
         self._bytes_per_s = 0.0

@@ -47,8 +47,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _HEARTBEAT_TIMEOUT_S = 2.0
-# A peer gives up after this many unanswered heartbeats in a row, which take five minutes. Counting
-# them instead of seconds spares a process that was merely suspended.
+# A peer gives up after this many unanswered heartbeats in a row, which take five minutes, unless
+# the policy is more patient. Counting them instead of seconds spares a process that was suspended.
 _MAX_MISSED_HEARTBEATS = 150
 
 # A function that sends a message to `Rendezvous`, the registry of peers. It returns the reply, or
@@ -65,6 +65,7 @@ class ClusterNetwork:
     transport: str  # "tcp", "udp" or "mq"
     url: str  # address of the message broker, for "mq"
     key: bytes = field(repr=False)  # the fit's secret key, used to authenticate messages
+    wait_for_workers_s: float  # see `FaultPolicy`
 
     def connect(self, handler: Handler) -> tuple[Transport, AskRendezvous]:
         """Open a transport for the calling peer; also return a function to query `Rendezvous`."""
@@ -95,6 +96,8 @@ class ClusterNetwork:
 class LocalNetwork:
     """Connects peers that run as threads of this process and call each other directly."""
 
+    wait_for_workers_s = 0.0
+
     def __init__(self) -> None:
         self._rendezvous, self._lock = Rendezvous(), threading.Lock()
         # Maps each address to the function that handles the messages sent to it.
@@ -102,7 +105,11 @@ class LocalNetwork:
 
     def open(self) -> NetworkHandle:
         """Connect the driver."""
-        return NetworkHandle(self, lambda message, _: self._ask_rendezvous(message))
+        return NetworkHandle(
+            self,
+            ask_rendezvous=lambda message, _: self._ask_rendezvous(message),
+            is_any_task_running=lambda: False,
+        )
 
     def _ask_rendezvous(self, message: Message) -> Message:
         with self._lock:
@@ -139,7 +146,7 @@ class NetworkHandle:
 
     network: Network
     ask_rendezvous: AskRendezvous
-    wait_for_workers_s: float = 0.0  # see `FaultPolicy`
+    is_any_task_running: Callable[[], bool]  # not counting the peers
 
 
 class PeerRunner:
@@ -151,6 +158,7 @@ class PeerRunner:
     def __init__(self, blocks: Mapping[int, Block], network: Network, worker: str) -> None:
         self._blocks = blocks
         self._worker = worker
+        self._patience_s = network.wait_for_workers_s
         self._turn = threading.Condition(threading.Lock())
         self._request_handler: Responder | None = None
         self._transport, self._send_to_rendezvous = network.connect(self.handle_message)
@@ -206,10 +214,11 @@ class PeerRunner:
     def _check_scheduler(self, n_missed: int) -> None:
         if n_missed == 1:
             logger.info("the peer on %s is waiting for a reply from the scheduler", self._worker)
-        if n_missed >= _MAX_MISSED_HEARTBEATS:
+        silent_s = n_missed * _HEARTBEAT_TIMEOUT_S
+        if n_missed >= _MAX_MISSED_HEARTBEATS and silent_s >= self._patience_s:
             error = TransportError(
                 f"the worker {self._worker} has had no reply from the scheduler for "
-                f"{n_missed * _HEARTBEAT_TIMEOUT_S:g} s: check the scheduler's load and the "
+                f"{silent_s:g} s: check the scheduler's load and the "
                 "network between the two, and fit again"
             )
             self._abort(error)

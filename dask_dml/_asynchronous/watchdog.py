@@ -7,6 +7,7 @@ the others are stuck or merely slow. The driver hears from all of them, so it se
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from dask_dml._asynchronous.progress import TrainingStatus
 from dask_dml.errors import FitError
@@ -14,17 +15,23 @@ from dask_dml.errors import FitError
 logger = logging.getLogger(__name__)
 
 _WARN_AFTER_S = 30.0
-# The limit is generous, because a peer that replaces a lost one has to read its blocks first.
 _MIN_LIMIT_S = 600.0
 
 
 class Watchdog:
     """Logs what a stalled fit is waiting for, and raises a `FitError` if that takes too long."""
 
-    def __init__(self, run_id: str, n_blocks: int, wait_for_workers_s: float) -> None:
+    def __init__(
+        self,
+        run_id: str,
+        n_blocks: int,
+        wait_for_workers_s: float,
+        is_any_task_running: Callable[[], bool],
+    ) -> None:
         self._run_id = run_id
         self._n_blocks = n_blocks
         self._limit_s = max(wait_for_workers_s, _MIN_LIMIT_S)
+        self._is_any_task_running = is_any_task_running
         self._steps = 0.0
         self._stalled_since_s: float | None = None
         self._has_warned = False
@@ -34,7 +41,7 @@ class Watchdog:
         cause = self._explain_stall(status)
         if status is not None:
             self._steps = status.steps
-        if not cause:
+        if not cause or self._is_peer_on_its_way(status, now_s):
             self._stalled_since_s = None
             self._has_warned = False
             return
@@ -50,6 +57,13 @@ class Watchdog:
         if stalled_s > _WARN_AFTER_S and not self._has_warned:
             self._has_warned = True
             logger.warning("%s. It waits for at most %g s", message, self._limit_s)
+
+    def _is_peer_on_its_way(self, status: TrainingStatus | None, now_s: float) -> bool:
+        """Whether a late peer may be waiting for an ordinary task, such as the read of a block."""
+        if status is None or status.n_blocks == self._n_blocks or self._stalled_since_s is None:
+            return False
+        is_late = now_s - self._stalled_since_s > _WARN_AFTER_S
+        return is_late and self._is_any_task_running()
 
     def _explain_stall(self, status: TrainingStatus | None) -> str:
         """Return what the fit is waiting for and what helps, or "" if it is making progress."""

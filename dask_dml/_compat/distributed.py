@@ -47,6 +47,7 @@ __all__ = [
     "client_of",
     "connect_from_worker",
     "connection_pool",
+    "count_running_tasks",
     "disconnect_from",
     "dumps",
     "fetch_removal",
@@ -335,6 +336,11 @@ def fetch_workers(client: Client) -> dict[str, dict[str, Any]]:
     scheduler: Any = client.scheduler
     workers: dict[str, dict[str, Any]] = client.sync(scheduler.identity, n_workers=-1)["workers"]
     return workers
+
+
+def count_running_tasks(worker: Mapping[str, Any]) -> int:
+    """Count the tasks that a worker from `fetch_workers` runs, except those that have seceded."""
+    return int(worker.get("metrics", {}).get("task_counts", {}).get("executing", 0))
 
 
 class Removal(NamedTuple):

@@ -17,7 +17,14 @@ from distributed.comm import get_address_host
 from dask_dml._asynchronous.runner import ClusterNetwork, NetworkHandle
 from dask_dml._asynchronous.transport.message import Message, decode, encode
 from dask_dml._asynchronous.transport.nats_broker import open_broker
-from dask_dml._compat.distributed import address_of, fetch_removal, get_ip, shorten_batch_interval
+from dask_dml._compat.distributed import (
+    address_of,
+    count_running_tasks,
+    fetch_removal,
+    fetch_workers,
+    get_ip,
+    shorten_batch_interval,
+)
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
 from dask_dml._distributed.driver import current_driver
@@ -261,9 +268,14 @@ class ClusterExecutor(Executor):
         phase, key = self._n_rounds_so_far, secrets.token_bytes(32)
         scheduler = get_address_host(address_of(self.client))
         with open_broker(get_ip(scheduler)) if transport == "mq" else nullcontext("") as url:
-            network = ClusterNetwork(self.run_id, phase, transport, url, key)
+            network = ClusterNetwork(
+                self.run_id, phase, transport, url, key, self.policy.wait_for_workers_s
+            )
             ask_rendezvous = partial(self._ask_rendezvous, phase)
-            yield NetworkHandle(network, ask_rendezvous, self.policy.wait_for_workers_s)
+            yield NetworkHandle(network, ask_rendezvous, self._is_any_task_running)
+
+    def _is_any_task_running(self) -> bool:
+        return any(map(count_running_tasks, fetch_workers(self.client).values()))
 
     def _ask_rendezvous(self, phase: int, message: Message, timeout_s: float) -> Message | None:
         request = encode(message)

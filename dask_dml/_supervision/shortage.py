@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import dask
 from distributed import Client
 
-from dask_dml._compat.distributed import address_of, fetch_workers
+from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._supervision.claim import submit_keepalive
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.errors import NoWorkersError
@@ -53,8 +53,7 @@ def detect_shortage(
         return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
     for worker in workers.values():
         # A paused worker may resume when a running task finishes and frees its memory.
-        running = worker.get("metrics", {}).get("task_counts", {}).get("executing", 0)
-        if running or worker.get("status") != "paused":
+        if count_running_tasks(worker) or worker.get("status") != "paused":
             return None
     limits = [int(worker["memory_limit"] or 0) for worker in workers.values()]
     used = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]

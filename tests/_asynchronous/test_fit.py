@@ -13,7 +13,7 @@ from support.clusters import DEADLINE_S, wait_until
 import dask_dml as dml
 from dask_dml._asynchronous.membership import Registration, Rendezvous
 from dask_dml._asynchronous.parameter_server import ServerHost
-from dask_dml._asynchronous.runner import PeerRunner
+from dask_dml._asynchronous.runner import LocalNetwork, PeerRunner
 from dask_dml.callbacks import RoundEnded
 from dask_dml.errors import FitError, TransportError
 from dask_dml.linear_model import LogisticRegression, SGDRegressor
@@ -104,4 +104,13 @@ def test_peers_give_up_a_rendezvous_that_never_replies(runtime, monkeypatch):
     monkeypatch.setattr(Rendezvous, "handle", lambda *_: None)
     monkeypatch.setattr("dask_dml._asynchronous.runner._HEARTBEAT_TIMEOUT_S", 0.0)
     with pytest.raises(TransportError, match=r"no reply from the scheduler.*check"):
+        make_endless_sgd(3, runtime=runtime).fit(X, Y)
+
+
+@pytest.mark.parametrize("runtime", ["async"], indirect=True)
+def test_peers_wait_for_the_rendezvous_as_long_as_the_policy_says(runtime, monkeypatch):
+    monkeypatch.setattr(Rendezvous, "handle", lambda *_: None)
+    monkeypatch.setattr("dask_dml._asynchronous.runner._HEARTBEAT_TIMEOUT_S", 2.0**-10)
+    monkeypatch.setattr(LocalNetwork, "wait_for_workers_s", 0.25)
+    with pytest.raises(TransportError, match=r"no reply from the scheduler for 0\.25 s"):
         make_endless_sgd(3, runtime=runtime).fit(X, Y)

@@ -20,7 +20,9 @@ IDLE = TrainingStatus([], {}, bytes_per_s=0.0, n_blocks=4, steps=0.0, is_computi
     ],
 )
 def test_a_stall_is_logged_once_and_then_ends_the_fit(status, cause, caplog):
-    watchdog = Watchdog("run", n_blocks=4, wait_for_workers_s=900.0)
+    watchdog = Watchdog(
+        "run", n_blocks=4, wait_for_workers_s=900.0, is_any_task_running=lambda: False
+    )
     for now_s in range(0, 901, 20):
         watchdog.check(status, now_s)
     assert caplog.text.count(cause) == 1
@@ -38,8 +40,20 @@ def test_a_stall_is_logged_once_and_then_ends_the_fit(status, cause, caplog):
     ],
 )
 def test_progress_restarts_the_deadline(progress, caplog):
-    watchdog = Watchdog("run", n_blocks=4, wait_for_workers_s=0.0)
+    watchdog = Watchdog(
+        "run", n_blocks=4, wait_for_workers_s=0.0, is_any_task_running=lambda: False
+    )
     watchdog.check(IDLE, 0.0)
     watchdog.check(IDLE._replace(**progress), 1e4)
     watchdog.check(IDLE, 2e4)
     assert not caplog.text
+
+
+def test_a_running_task_excuses_a_missing_peer_but_no_deadlock(caplog):
+    watchdog = Watchdog("run", n_blocks=4, wait_for_workers_s=0.0, is_any_task_running=lambda: True)
+    for now_s in range(0, 10_000, 20):
+        watchdog.check(IDLE._replace(n_blocks=3), now_s)
+    assert not caplog.text
+    watchdog.check(IDLE, 1e4)
+    with pytest.raises(FitError, match="waiting for each other"):
+        watchdog.check(IDLE, 2e4)

@@ -19,6 +19,7 @@ import pytest
 from dask.base import get_scheduler
 from distributed import (
     Client,
+    Event,
     Future,
     KilledWorker,
     LocalCluster,
@@ -29,6 +30,7 @@ from distributed import (
     Worker,
     WorkerPlugin,
     default_client,
+    secede,
     wait,
 )
 from distributed.nanny import WorkerProcess
@@ -201,6 +203,25 @@ def test_scheduler_identity(client, scheduler, worker):
     assert identity["metrics"]["bandwidth"]["total"] > 0
     assert isinstance(scheduler.workers[worker.address], compat.WorkerState)
     assert scheduler.workers[worker.address].identity().keys() == identity.keys()
+
+
+def test_a_task_counts_as_running_until_it_secedes(client, worker):
+    def secede_on_request():
+        Event("secede").wait(DEADLINE_S)
+        secede()
+        Event("end").wait(DEADLINE_S)
+
+    def count():
+        client.sync(worker.heartbeat)
+        return compat.count_running_tasks(compat.fetch_workers(client)[worker.address])
+
+    future = client.submit(secede_on_request)
+    wait_until(lambda: count() == 1, "the task runs")
+    Event("secede").set()
+    wait_until(lambda: count() == 0, "the task has seceded")
+    assert not future.done()
+    Event("end").set()
+    future.result()
 
 
 def test_remove_worker_event(client, scheduler, extra_worker, recorder, run):
