@@ -20,7 +20,17 @@ from typing import Any, NamedTuple, TypeVar
 
 import dask
 from dask.utils import parse_timedelta
-from distributed import Client, Future, LocalCluster, Nanny, Scheduler, SpecCluster, Status, Worker
+from distributed import (
+    Adaptive,
+    Client,
+    Future,
+    LocalCluster,
+    Nanny,
+    Scheduler,
+    SpecCluster,
+    Status,
+    Worker,
+)
 from distributed.client import _current_client
 from distributed.metrics import monotonic
 from distributed.protocol.pickle import dumps, loads
@@ -425,9 +435,21 @@ class _ScaleLimit:
         self._undo.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
-    def _scale(self, scale: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def _scale(self, scale: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
+        """Scale in the cluster's event loop, so that adaptive scaling cannot step in halfway."""
+        scale_and_limit = partial(self._scale_and_limit, partial(scale, *args, **kwargs))
+        if self._cluster.asynchronous:
+            return scale_and_limit()
+
+        async def call() -> None:
+            scale_and_limit()
+
+        self._cluster.sync(call)
+        return None
+
+    def _scale_and_limit(self, scale: Callable[[], T]) -> T:
         n_before = len(self._cluster.plan)
-        result = scale(*args, **kwargs)
+        result = scale()
         n_after = len(self._cluster.plan)
         adaptive = getattr(self._cluster, "_adaptive", None)
         # Adaptive scaling itself calls `scale` only upwards, and within its maximum.
@@ -437,7 +459,13 @@ class _ScaleLimit:
             if self._n_jobs:
                 self._replace(adaptive, "maximum", n_after)
                 self._replace(adaptive, "minimum", min(adaptive.minimum, n_after))
+                self._replace(adaptive, "scale_up", partial(_scale_up_within_maximum, adaptive))
         return result
+
+
+async def _scale_up_within_maximum(adaptive: Adaptive, n: int) -> None:
+    # Dask may have chosen `n` before the maximum was lowered.
+    await type(adaptive).scale_up(adaptive, min(n, adaptive.maximum))
 
 
 def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:

@@ -67,6 +67,7 @@ def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(descent, problem, l
             until(lambda: len(cluster.scheduler.running) == 4, "the cluster has grown")
         elif number == 5:
             cluster.scale(2)
+            cluster.sync(adaptive.scale_up, n=4)  # as if that had been decided a moment earlier
             until(lambda: len(cluster.scheduler.workers) == 2, "the cluster has shrunk")
             cluster.sync(adaptive.adapt)
             assert len(cluster.plan) == 2
