@@ -261,7 +261,7 @@ def _sync(
 
 
 def disconnect_from(client: Client, worker: str) -> None:
-    """Close a client's connections to a worker, so that requests to a frozen one fail."""
+    """Close a client's connections to a worker, so that requests to a frozen or dead one fail."""
     client.rpc.remove(worker)
 
 

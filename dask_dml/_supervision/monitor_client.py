@@ -221,7 +221,7 @@ class MonitorClient:
         self._on_event(event)
         self._reports.append(FaultReport(event, **loss))
         self.has_workers = message["has_workers"]
-        if event.kind == "worker-evicted":
+        if event.kind in _LOSSES:
             disconnect_from(self.client, event.worker)
         self.unavailable = frozenset(message["unavailable"])
         if limit_bytes := message.get("memory_limit_bytes"):

@@ -15,6 +15,7 @@ import dask
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
+import psutil
 import pytest
 from click.testing import CliRunner
 from distributed import Client, Event, get_worker, wait
@@ -127,6 +128,21 @@ def test_a_fault_before_training_is_reported_by_the_model_and_the_scope(own_clie
         assert faults.query("kind == 'worker-evicted'")["round"].tolist() == [-1]
     assert scope.faults.dtypes.equals(model.faults_.dtypes)
     assert "worker-evicted" not in later.faults_["kind"].tolist()
+
+
+@pytest.mark.slow
+def test_the_client_stops_calling_a_worker_that_is_reported_dead(own_client):
+    """Dask tries a closed port for 30 s, for example to fetch a result."""
+    worker, pid = own_client.run(os.getpid).popitem()
+
+    async def call_after_kill():
+        # This blocks the event loop, so the scheduler hears of the death after the call has begun.
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not psutil.pid_exists(pid), "the worker is dead")
+        await own_client.rpc(worker).identity()
+
+    with dml.supervise(), pytest.raises(OSError, match="Address removed"):
+        own_client.sync(call_after_kill)
 
 
 def test_events_of_a_scheduler_elsewhere_are_logged_here(threaded, monkeypatch, caplog):
