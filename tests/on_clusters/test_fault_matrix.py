@@ -13,6 +13,7 @@ import random
 import re
 import subprocess
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -81,9 +82,12 @@ def assert_nothing_is_left(scheduler):
 def run_undisturbed(name, folder):
     """Return the result, seconds and reads of the second of two calls, since the first imports."""
     sources = [Source(folder / "cold"), Source(folder / "warm")]
-    for source in sources:
-        started_s = time.monotonic()
-        result = call_entry_point(name, source)
+    # The fixture `ignored_stragglers` does not reach a driver on a worker.
+    patient = dml.FaultPolicy(speculation_factor=1e6)
+    with dml.supervise(faults=patient) if name == "submit" else nullcontext():
+        for source in sources:
+            started_s = time.monotonic()
+            result = call_entry_point(name, source)
     # A worker that is slow for a moment causes additional reads.
     return result, time.monotonic() - started_s, min(source.n_reads for source in sources)
 
