@@ -21,8 +21,10 @@ from dask_dml._supervision.client import cluster_client
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 
-# Each task of a tree reduction adds up this many results, which its worker must hold at once.
+# Each node of a tree reduction adds up this many results, from left to right.
 REDUCTION_FAN_IN = 8
+# A worker holds all inputs of a task at once, and the summary of a table can take tens of MB.
+_ADDITIONS_PER_TASK = 3
 # A function that pickles to at most this many bytes is copied into every task that calls it. A
 # larger one is sent once, as a task of its own.
 _SMALL_BYTES = 2**16
@@ -107,8 +109,16 @@ def key_about(name: str, subject: str) -> tuple[str, ...]:
 
 def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
-    merge = delayed(reduce, pure=False)
     while len(parts) > 1:
         starts = range(0, len(parts), REDUCTION_FAN_IN)
-        parts = [merge(operator.add, parts[at : at + REDUCTION_FAN_IN]) for at in starts]
+        parts = [_add_in_order(parts[at : at + REDUCTION_FAN_IN]) for at in starts]
     return run([*parts], is_local)[0]
+
+
+def _add_in_order(parts: Sequence[Any]) -> Any:
+    """Return the delayed sum of delayed values, as a chain of tasks that each add a few."""
+    total, *others = parts
+    for at in range(0, len(others), _ADDITIONS_PER_TASK):
+        terms = others[at : at + _ADDITIONS_PER_TASK]
+        total = delayed(reduce, pure=False)(operator.add, terms, total)
+    return total

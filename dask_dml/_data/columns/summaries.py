@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from dask.delayed import delayed
+from dask.sizeof import sizeof
 from numpy.typing import NDArray
 
 from dask_dml._data.columns import parse_text, target_sums
@@ -163,6 +164,12 @@ class TableSummary:
     def n_rows(self) -> int:
         """Number of rows."""
         return sum(self.partitions)
+
+    def __sizeof__(self) -> int:
+        """Estimate the memory, by which Dask decides what to spill and how much to fetch."""
+        tables = [(column.category_counts, column.target) for column in self.columns.values()]
+        parts = (self.ranks, self.sampled_rows, *self.sample.values(), *tables)
+        return sum(map(sizeof, parts))
 
     def __add__(self, other: TableSummary) -> TableSummary:
         ranks = np.concatenate([self.ranks, other.ranks])

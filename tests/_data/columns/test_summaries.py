@@ -11,6 +11,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from dask.sizeof import sizeof
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -110,3 +111,8 @@ def test_ids_are_integers_that_occur_once():
     table = pd.DataFrame({"id": np.arange(9), "count": [1, 2] * 4 + [3], "x": np.arange(9) + 0.5})
     columns = summarise_frame(table).columns
     assert [columns[name].is_id_like for name in table] == [True, False, False]
+
+
+def test_dask_knows_the_size_of_a_summary():
+    values = np.random.default_rng(0).normal(size=(10_000, 20))
+    assert values.nbytes < sizeof(summarise_frame(pd.DataFrame(values))) < 1.2 * values.nbytes
