@@ -52,10 +52,17 @@ def in_tiers(cells, quick=(), n_in_ci=N_CELLS_IN_CI):
     others = [cell for cell in cells if cell not in quick]
     sample = random.Random(commit).sample(others, n_in_ci)
     return [
-        *(pytest.param(*cell) for cell in quick),
-        *(pytest.param(*cell, marks=pytest.mark.slow) for cell in sample),
-        *(pytest.param(*c, marks=pytest.mark.exhaustive) for c in others if c not in sample),
+        *(mark_cell(cell) for cell in quick),
+        *(mark_cell(cell, pytest.mark.slow) for cell in sample),
+        *(mark_cell(cell, pytest.mark.exhaustive) for cell in others if cell not in sample),
     ]
+
+
+def mark_cell(cell, *marks):
+    # A new worker takes long to import PyTorch. As for users, the other one may take over its work.
+    if cell[0].startswith("neural_network."):
+        marks = (*marks, pytest.mark.stragglers)
+    return pytest.param(*cell, marks=marks)
 
 
 @pytest.fixture(autouse=True)
