@@ -53,6 +53,8 @@ _MAX_BATCHES = 10_000
 _START_S = 120.0
 # Seconds to wait until the scheduler knows a job's input, which its client may have just persisted.
 _INPUT_S = 30.0
+# The scheduler notices a worker's death within this many seconds of a broken request to it.
+_DEATH_NOTICE_S = 5.0
 _POLL_S = 0.05
 
 
@@ -373,6 +375,8 @@ class JobBoard(SchedulerPlugin):
         # The package is first imported in a thread, so as not to block the worker's event loop.
         await run_on_worker(pool, worker, _START_S, importer())
         reply = await run_on_worker(pool, worker, _START_S, start_driver, __version__, assignment)
+        if isinstance(reply, OSError):
+            await asyncio.sleep(_DEATH_NOTICE_S)  # If the worker is dead, this task is cancelled.
         if isinstance(reply, Exception):
             logger.warning("%s could not start a driver for job %r: %r", worker, job.name, reply)
             job.worker, job.unfit[worker] = "", repr(reply)
