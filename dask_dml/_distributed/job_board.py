@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
-from dask_dml._compat.distributed import dumps, loads, run_on_worker
+from dask_dml._compat.distributed import TaskState, dumps, loads, run_on_worker
 from dask_dml._distributed.driver import (
     CANCELLED,
     ERROR,
@@ -130,6 +130,8 @@ class JobBoard(SchedulerPlugin):
     async def start(self, scheduler: Scheduler) -> None:
         """Register the handlers."""
         self._scheduler = scheduler
+        # For the client of each replaced driver, the tasks that it has not released yet.
+        self._abandoned: dict[str, set[TaskState]] = {}
         self._jobs: dict[str, _Job] = {}
         self._tasks: set[asyncio.Task[object]] = set()
         self._handlers = {n: getattr(self, n) for n in dir(self) if n.startswith("dml_job_")}
@@ -146,6 +148,14 @@ class JobBoard(SchedulerPlugin):
             if job.worker == worker:
                 job.worker = ""
                 job.notify()
+
+    def add_client(self, scheduler: Scheduler, client: str) -> None:
+        """Keep track of a replaced driver's tasks, if its client reconnects.
+
+        Dask releases them when it is done with the old connection. But a new connection that comes
+        before that overwrites the record of them, so they would stay for ever.
+        """
+        scheduler.clients[client].wants_what.update(self._abandoned.pop(client, ()))
 
     # -- requests of clients ----------------------------------------------------------------
 
@@ -384,6 +394,8 @@ class JobBoard(SchedulerPlugin):
 
     def _disconnect_driver(self, job: _Job) -> None:
         """Release the tasks of a replaced driver, whose process may be stopped but connected."""
+        if (client := self._scheduler.clients.get(job.client)) is not None:
+            self._abandoned[job.client] = client.wants_what
         if (stream := self._scheduler.client_comms.get(job.client)) is not None:
             stream.abort()
         job.client = ""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import dask.array as da
 import pytest
 from distributed import Client
@@ -37,3 +40,24 @@ def test_a_worker_that_dies_while_a_driver_starts_is_merely_lost(threaded, monke
     wait_until(lambda: not cluster.workers, "the worker is gone")
     cluster.scale(1)
     assert job.result().mean_ == 1.0
+
+
+def test_a_replaced_driver_that_reconnects_at_once_leaves_no_task(threaded):
+    scheduler = threaded.cluster.scheduler
+    board = job_board.JobBoard()
+    threaded.sync(scheduler.register_scheduler_plugin, board, idempotent=False)
+
+    async def replace_driver(client):
+        """Keep the old connection's handler busy, as a large graph does."""
+        old_state = scheduler.clients[client]
+        board._disconnect_driver(SimpleNamespace(client=client))
+        await asyncio.to_thread(
+            wait_until, lambda: scheduler.clients[client] is not old_state, "it has reconnected"
+        )
+
+    scheduler.stream_handlers["replace-driver"] = replace_driver
+    with Client(scheduler.address, set_as_default=False) as driver:
+        future = driver.submit(int)
+        future.result()
+        driver._send_to_scheduler({"op": "replace-driver"})
+        wait_until(lambda: not scheduler.tasks, "the driver's task is released")
