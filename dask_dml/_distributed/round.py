@@ -251,7 +251,7 @@ class ClusterRound(Generic[A]):
                 return await gather_shielded(client, futures, is_direct)
             except Exception:
                 # A result may have been lost on the way, and its task may then have failed.
-                if (error := await _find_error(futures)) is not None:
+                if (error := await _get_error(futures)) is not None:
                     return error
                 raise
 
@@ -579,10 +579,10 @@ async def _wait_for_error(client: Client, futures: Sequence[Future[Any]]) -> Bas
     # One result can be lost while we wait for another.
     while any(future.status in ("pending", "lost") for future in futures):
         await wait_in_loop(client, futures)
-    return await _find_error(futures)
+    return await _get_error(futures)
 
 
-async def _find_error(futures: Sequence[Future[Any]]) -> BaseException | None:
+async def _get_error(futures: Sequence[Future[Any]]) -> BaseException | None:
     for future in futures:
         if future.status == "error":
             error: BaseException = await future.exception()

@@ -410,7 +410,7 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
                 # If the result has been lost meanwhile, this waits until Dask has it again.
                 result, caught = future.result()
             except (KilledWorker, CancelledError, ClusterError):
-                raise  # Not here instead: a fit that exhausts a worker's memory might exhaust ours.
+                raise  # A fit that has killed workers might kill this process too.
             except Exception as error:  # noqa: BLE001 - the caller repeats the fit
                 logger.info("%s failed on a worker, and runs here: %r", fits[number].name, error)
                 continue
