@@ -14,7 +14,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
-from dask_dml._data.io.read_frame import write_frame
+from dask_dml._data.io.read_frame import check_frame_free, write_frame
 from dask_dml._utils.paths import atomic_path
 from dask_dml.preprocessing import TableVectorizer
 
@@ -184,6 +184,8 @@ def write(
     """
     data = load(seed, days)
     train, test = (Path(directory, name) for name in ("train.parquet", "test.parquet"))
+    for path in (train, test):
+        check_frame_free(path, overwrite)
     for path, X, y in ((train, data.train_X, data.train_y), (test, data.test_X, data.test_y)):
         write_frame(dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS), path, overwrite)
     with atomic_path(Path(directory, "report.json")) as temporary:

@@ -16,10 +16,11 @@ import fsspec
 from distributed import CancelledError, Client, KilledWorker, LocalCluster, Security
 
 from dask_dml._data.zarr.locations import explain_access_errors
+from dask_dml._data.zarr.overwrite import check_output_file
 from dask_dml._engine.blas import blas_environment
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.display import plain_json
-from dask_dml._utils.paths import check_folder, without_secrets
+from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, DaskDMLError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -114,7 +115,7 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
 
 def check_output_free(path: str, overwrite: bool) -> None:
     """Raise an error if an output file or URL exists and must be kept, or its folder does not."""
-    check_folder(path)
+    check_output_file(path)
     filesystem, name = fsspec.core.url_to_fs(path)
     with explain_access_errors(path, {}):
         if not overwrite and filesystem.exists(name):

@@ -30,6 +30,7 @@ from dask_dml._data.io.ingest import ingest
 from dask_dml._data.io.read_frame import are_table_files, read_frame
 from dask_dml._data.zarr.archive import open_model
 from dask_dml._data.zarr.atomic_write import load_arrays
+from dask_dml._data.zarr.overwrite import check_output_file
 from dask_dml._data.zarr.store import read_manifest
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml.inspection._drift import Drift, compare
@@ -225,6 +226,7 @@ def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
 
 def _save_plot(result: Profile | Drift, path: str | None) -> None:
     if path is not None:
+        check_output_file(path)
         figure = result.plot()
         with atomic_path(path) as temporary:
             figure.savefig(temporary, dpi=150)

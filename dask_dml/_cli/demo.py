@@ -23,6 +23,7 @@ from dask_dml._base.persistence import save
 from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import open_cluster
 from dask_dml._data.compute import compute
+from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._engine.loop import Callback, Event, RoundEnded
 from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
@@ -54,6 +55,7 @@ def run(
     folder = Path(directory)
     log(f"joining flights, weather, planes and airports into {folder}")
     is_ours = (folder / "report.json").exists()
+    check_model_free(folder / "model.zarr", overwrite=is_ours)
     *tables, _ = flights.write(folder, overwrite=is_ours, days=days)
     (X, y), (test_X, test_y) = (
         (table.drop(columns="late"), table["late"]) for table in map(dd.read_parquet, tables)

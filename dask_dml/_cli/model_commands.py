@@ -41,10 +41,18 @@ from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dataset import Dataset
 from dask_dml._data.indexing import DatasetRows
 from dask_dml._data.inputs import open_rows
-from dask_dml._data.io.read_frame import are_table_files, open_for_model, read_frame, write_frame
+from dask_dml._data.io.read_frame import (
+    are_table_files,
+    check_frame_free,
+    open_for_model,
+    read_frame,
+    write_frame,
+)
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
 from dask_dml._data.zarr.archive import check_model_free
+from dask_dml._data.zarr.locations import resolve_location
+from dask_dml._data.zarr.overwrite import check_free
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._supervision.client import current_client
 from dask_dml._supervision.scope import using_cluster
@@ -211,6 +219,12 @@ def split_command(
     elif as_text:
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
     parts = train_test_split(source, random_state=seed, **rules)
+    # Both are checked first, so that a refusal does not leave the halves of two different splits.
+    for location, rows in zip((train, test), parts, strict=True):
+        if isinstance(rows, DatasetRows):
+            check_free(resolve_location(location), overwrite, "dataset")
+        else:
+            check_frame_free(location, overwrite)
     counts = {}
     for name, location, rows in zip(("train", "test"), (train, test), parts, strict=True):
         if isinstance(rows, DatasetRows):

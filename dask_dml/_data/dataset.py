@@ -216,7 +216,7 @@ class Dataset:
             If ``chunks`` and ``layout`` are incompatible, or would split the columns of sparse or
             categorical features.
         StoreExistsError
-            If the destination exists and ``overwrite`` is False, or if it is not a Zarr store.
+            If the destination exists and ``overwrite`` is False, or if it is not a dataset.
         StoreError
             If the destination cannot be written.
         CorruptChunkError

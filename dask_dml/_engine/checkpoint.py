@@ -50,7 +50,6 @@ from dask_dml.errors import (
     FitError,
     IncompatibleError,
     StoreError,
-    StoreExistsError,
     StoreFormatError,
     StoreVersionError,
 )
@@ -337,12 +336,16 @@ class CheckpointManager(StateKeeper):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         from dask_dml._data.zarr.locations import resolve_location
+        from dask_dml._data.zarr.overwrite import check_checkpoint_folder
 
         super().__init__(identity, run_id, log)
         self._every_rounds, self._every_s = checkpoint.every_rounds, checkpoint.every_s
         self._clock = clock
         self._place = resolve_location(resolve_path(checkpoint.store), checkpoint.storage_options)
+        check_checkpoint_folder(self._place)
         self._loaded = self._read_newest()
+        for name in self._names():
+            self._check_removable(name)
         # `_complete` has the names of the latest checkpoints that were written successfully.
         # `_written` is the number of rounds that the newest of them covers.
         self._complete, self._written = list[str](), 0
@@ -356,14 +359,9 @@ class CheckpointManager(StateKeeper):
 
     def _names(self) -> list[str]:
         """Return the names of the existing checkpoints, oldest first."""
-        from dask_dml._data.zarr.locations import METADATA_FILES, list_names
+        from dask_dml._data.zarr.locations import list_names
 
         names = list_names(self._place)
-        if not set(names).isdisjoint(METADATA_FILES):
-            raise StoreExistsError(
-                f"checkpoint={self._place.url!r} is a Zarr store itself, but checkpoints are "
-                "stores in a folder: give them a folder of their own"
-            )
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
     def _read_newest(self) -> dict[str, Any] | None:
@@ -501,20 +499,34 @@ class CheckpointManager(StateKeeper):
 
     def _save(self, name: str, progress: Progress) -> None:
         from dask_dml._data.zarr.atomic_write import remove_abandoned, save_arrays
-        from dask_dml._data.zarr.locations import remove
 
         # In object storage, every array costs a request, so we pack everything into a single one.
         content = {"record": np.frombuffer(self._encode(progress), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         earlier = self._names()
         if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
-            remove(self._place.at(name))
+            self._remove(name)
         save_arrays(self._place.at(name), content, attributes, overwrite=True)
         self._complete = [*self._complete, name][-_N_KEPT:]
         self._written = progress.n_rounds
         for old in set(earlier).difference(self._complete):
-            remove(self._place.at(old))
+            self._remove(old)
         remove_abandoned(self._place)
+
+    def _check_removable(self, name: str) -> None:
+        """Raise `StoreExistsError` if something else has the name of a checkpoint."""
+        from dask_dml._data.zarr.locations import iter_keys
+        from dask_dml._data.zarr.overwrite import check_replaceable
+
+        location = self._place.at(name)
+        if any(iter_keys(location)):  # An interrupted removal can leave empty folders.
+            check_replaceable(location, "checkpoint")
+
+    def _remove(self, name: str) -> None:
+        from dask_dml._data.zarr.locations import remove
+
+        self._check_removable(name)
+        remove(self._place.at(name))
 
 
 def describe_fit(

@@ -84,6 +84,9 @@ def export(
     1           1           0.16           0.84
     >>> database.close()
     """
+    # Imported here because zarr is slow to import.
+    from dask_dml._data.zarr.overwrite import check_output_file
+
     suffix = PurePath(os.fspath(path)).suffix.lower()
     if suffix == ".sql":
         content = _write_sql(pipeline, dialect, table, keep).encode()
@@ -93,6 +96,7 @@ def export(
         raise IncompatibleError("dialect, table and keep are for SQL: leave them out for ONNX")
     else:
         content = to_onnx(translate_pipeline(pipeline))
+    check_output_file(path)
     with atomic_path(path) as temporary:
         temporary.write_bytes(content)
 

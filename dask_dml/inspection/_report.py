@@ -17,7 +17,7 @@ from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json
-from dask_dml._utils.paths import atomic_path, check_folder
+from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
@@ -90,7 +90,10 @@ def write_report(
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     dml.write_report(model, f"{folder}/fit.html", X, y, title="A first try")
     """
-    check_folder(path)
+    # Imported here because zarr is slow to import.
+    from dask_dml._data.zarr.overwrite import check_output_file
+
+    check_output_file(path)
     check_is_fitted(model)
     steps = FittedSteps(model)
     *_, last = iter_steps(model)

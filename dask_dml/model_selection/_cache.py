@@ -30,6 +30,7 @@ from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
+from dask_dml._data.zarr.overwrite import check_checkpoint_folder
 from dask_dml._distributed.driver import Replicas
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._supervision.client import worker_folder
@@ -234,6 +235,7 @@ class ResultStore:
     def __init__(self, checkpoint: Checkpoint | str | Path, *data: Any) -> None:
         settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
         self._location = resolve_location(resolve_path(settings.store), settings.storage_options)
+        check_checkpoint_folder(self._location)
         self._data_token = _hash_data(*data)
 
     def _get_location(self, fit: Sequence[Any]) -> StoreLocation:

@@ -56,7 +56,7 @@ from dask_dml._data.io.file_schema import (
 from dask_dml._data.io.read_frame import open_tables
 from dask_dml._data.io.write_dataset import MAX_LABELS, InputRows, Target, write_dataset, write_rows
 from dask_dml._data.zarr.locations import check_options, options_of, resolve_location
-from dask_dml._data.zarr.store import check_free
+from dask_dml._data.zarr.overwrite import check_free
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 
 logger = logging.getLogger(__name__)

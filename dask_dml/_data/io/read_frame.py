@@ -442,13 +442,19 @@ def scan_files(scan: Callable[..., Any], files: Iterable[File], *arguments: Any)
     return run(tasks, is_local=False)
 
 
-def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
-    """Write a Dask DataFrame as Parquet files, one per partition.
+def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
+    """Raise StoreExistsError if a folder exists and must be kept, as one with a store always is."""
+    # Imported here because zarr is slow to import.
+    from dask_dml._data.zarr.overwrite import check_no_store
 
-    Raises `StoreExistsError` if the directory exists and ``overwrite`` is False.
-    """
+    check_no_store(folder)
     filesystem, path = fsspec.core.url_to_fs(os.fspath(folder))
     if filesystem.exists(path) and not overwrite:
         raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
+
+
+def write_frame(frame: Any, folder: str | os.PathLike[str], overwrite: bool) -> None:
+    """Write a Dask DataFrame as Parquet files, one per partition; see `check_frame_free`."""
+    check_frame_free(folder, overwrite)
     with using_cluster():
         frame.to_parquet(folder, write_index=False, overwrite=overwrite)

@@ -37,11 +37,11 @@ from dask_dml._data.zarr.feature_formats import (
     sparse_nbytes,
 )
 from dask_dml._data.zarr.locations import StoreLocation, is_process_local, resolve_location
+from dask_dml._data.zarr.overwrite import check_free
 from dask_dml._data.zarr.store import (
     Group,
     ZarrArray,
     check_all_chunks_arrived,
-    check_free,
     create_array,
     mark_complete,
     write_chunk,
@@ -129,7 +129,8 @@ def write_dataset(
     DataError
         If the shapes or values cannot be stored. The message names the argument.
     StoreExistsError
-        If ``store`` exists and ``overwrite`` is False, or if it is not a Zarr store.
+        If ``store`` exists and ``overwrite`` is False, if it holds anything but a dataset that
+        dask_dml wrote, or if it is inside another store.
     StoreError
         If the store denies access or times out.
     IncompatibleError

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import struct
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
@@ -22,16 +23,24 @@ from dask_dml._data.zarr.locations import (
     StoreLocation,
     check_options,
     explain_access_errors,
+    list_names,
     resolve_location,
 )
-from dask_dml._data.zarr.store import check_free, read_manifest
+from dask_dml._data.zarr.overwrite import (
+    check_free,
+    check_outside_stores,
+    is_ours,
+    list_unrelated_names,
+)
 from dask_dml._utils.paths import atomic_path, without_secrets
-from dask_dml.errors import StoreError, StoreExistsError, StoreFormatError
+from dask_dml.errors import StoreExistsError, StoreFormatError
 
 Options = Mapping[str, Any] | None
 
 # What `zipfile` raises for a damaged archive. It uses RuntimeError for encrypted members.
 _DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, OSError)
+# A member's header: signature, compressed size, and lengths of the name and extra field.
+_MEMBER_HEADER = struct.Struct("<4s14xI4xHH")
 
 
 def is_archive(store: Any) -> bool:
@@ -47,16 +56,43 @@ def open_model(store: Any, storage_options: Options = None) -> StoreLocation:
     if (content := _read_file(url, storage_options)) is None:
         raise StoreFormatError(f"there is no file {without_secrets(url)}: check the path")
     try:
-        with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            files: Any = {
-                name: Buffer.from_bytes(archive.read(name)) for name in archive.namelist()
-            }
+        files = _unpack(content)
     except _DAMAGED as error:
         raise StoreFormatError(
             f"{without_secrets(url)} is not an intact ZIP archive ({error}): restore it from a "
             "copy, or save the model again"
         ) from error
-    return StoreLocation(RemoteStore(MemoryStore(files), RetryingAccess(url)))
+    return _as_location(files, url)
+
+
+def _as_location(files: Mapping[str, bytes], url: str) -> StoreLocation:
+    store = MemoryStore({name: Buffer.from_bytes(content) for name, content in files.items()})
+    return StoreLocation(RemoteStore(store, RetryingAccess(url)))
+
+
+def _unpack(content: bytes) -> dict[str, bytes]:
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return {name: archive.read(name) for name in archive.namelist()}
+
+
+def _salvage(content: bytes) -> dict[str, bytes]:
+    """Unpack as much as possible of an archive, even if it lacks the index that `zipfile` needs."""
+    with suppress(*_DAMAGED):
+        return _unpack(content)
+    files = {}
+    stream = io.BytesIO(content)
+    while len(header := stream.read(_MEMBER_HEADER.size)) == _MEMBER_HEADER.size:
+        signature, data_bytes, name_bytes, extra_bytes = _MEMBER_HEADER.unpack(header)
+        name = stream.read(name_bytes)
+        if signature != b"PK\x03\x04" or len(name) < name_bytes:
+            break
+        stream.read(extra_bytes)
+        try:
+            data = zlib.decompressobj(-zlib.MAX_WBITS).decompress(stream.read(data_bytes))
+        except zlib.error:
+            data = b""
+        files[name.decode(errors="replace")] = data
+    return files
 
 
 def _read_file(url: str, storage_options: Options) -> bytes | None:
@@ -70,19 +106,25 @@ def check_model_free(store: Any, overwrite: bool, storage_options: Options = Non
     check_options(storage_options, store, "store")
     if not is_archive(store):
         check_free(resolve_location(store, storage_options), overwrite, "model")
-    elif _read_file(os.fspath(store), storage_options) is not None:
-        kind = None
-        with suppress(StoreError):
-            kind = read_manifest(open_model(store, storage_options)).get("kind")
-        if kind != "model":
-            raise StoreExistsError(
-                f"{without_secrets(store)} exists and is not a model, so it is not overwritten: "
-                "choose another name"
-            )
-        if not overwrite:
-            raise StoreExistsError(
-                f"{without_secrets(store)} exists: pass overwrite=True or choose another name"
-            )
+        return
+    url = os.fspath(store)
+    content = _read_file(url, storage_options)
+    location = resolve_location(url, storage_options)
+    check_outside_stores(location)
+    if content is None:
+        if list_names(location):
+            raise StoreExistsError(f"{location.url} is a folder, not a file: choose another name")
+        return
+    unpacked = _as_location(_salvage(content), url)
+    if not is_ours(unpacked):
+        raise StoreExistsError(
+            f"{location.url} exists and is not a model, so it is left alone: choose another name"
+        )
+    if added := list_unrelated_names(unpacked):
+        raise StoreExistsError(
+            f"{location.url} also holds {min(added)}, so it is left alone: choose another name"
+        )
+    check_free(unpacked, overwrite, "model")
 
 
 @contextmanager

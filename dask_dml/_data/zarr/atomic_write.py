@@ -45,11 +45,16 @@ from dask_dml._data.zarr.locations import (
     remove,
     resolve_location,
 )
+from dask_dml._data.zarr.overwrite import (
+    CHECKPOINT_NAMES,
+    check_free,
+    check_replaceable,
+    list_unrelated_names,
+)
 from dask_dml._data.zarr.store import (
     FORMAT,
     Group,
     ZarrArray,
-    check_free,
     mark_complete,
     read_manifest,
     read_store,
@@ -92,7 +97,8 @@ def save_arrays(
         return
     location = resolve_location(store, storage_options)
     plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
-    with staged_write(location, overwrite, "model") as group:
+    kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
+    with staged_write(location, overwrite, kind) as group:
         for name, values in plain.items():
             # Models are uncompressed so that other languages can read them without Blosc.
             write_whole(group, name, values, compress=False)
@@ -161,12 +167,15 @@ def staged_write(
     ``job`` yields that copy again, with all the data that was already written.
 
     With ``overwrite``, the group replaces an existing store, as well as any unfinished staging copy
-    from a different job. A store of a different ``kind`` ("dataset" or "model") is never replaced.
+    from a different job. ``kind`` is "dataset", "model" or "checkpoint".
 
-    Raises StoreExistsError if the destination exists and either ``overwrite`` is False or the
-    destination is not a Zarr store.
+    Raises StoreExistsError if `check_free` refuses the destination.
     """
-    staging = None if job is None else _get_resumable_copy(location, job, overwrite)
+    staging = None
+    if job is not None:
+        # This comes first, so that no error advises overwriting what cannot be overwritten.
+        check_free(location, overwrite=True, kind=kind)
+        staging = _get_resumable_copy(location, job, overwrite)
     check_free(location, overwrite, kind, () if staging is None else (staging.location.name,))
     if staging is None:
         uid = uuid.uuid4().hex
@@ -174,7 +183,8 @@ def staged_write(
         if location.folder is not None:
             folder = location.folder.resolve()
             staging_location = resolve_location(folder.with_name(f".{folder.name}.{uid}.partial"))
-        staging = StagingCopy(staging_location, {"format": FORMAT, "state": "writing", "uid": uid})
+        manifest = {"format": FORMAT, "kind": kind, "state": "writing", "uid": uid}
+        staging = StagingCopy(staging_location, manifest)
         if job is not None:
             staging.manifest["job"] = job
     uid = staging.manifest["uid"]
@@ -183,6 +193,7 @@ def staged_write(
         try:
             write_manifest(staging.location.store, staging.manifest | {"writer": _this_process()})
             yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
+            check_replaceable(location, kind)  # Someone may have written there meanwhile.
             written = _move_into_place(location, staging.location, overwrite)
         except BaseException:
             # Errors during clean-up are suppressed, because they would mask the original error.
@@ -332,9 +343,13 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
         if staging.location.name == replaced or not staging.is_being_written:
             remove(staging.location)
     if written != location:
+        unrelated = list_unrelated_names(location)
         for name in list_names(location):
-            if name != METADATA_FILES[0] and not is_version(name):
-                remove(location.at(name))
+            child = location.at(name)
+            is_link = child.folder is not None and child.folder.is_symlink()
+            is_users = name in unrelated and not is_link
+            if name != METADATA_FILES[0] and not is_version(name) and not is_users:
+                remove(child)
 
 
 def _this_process() -> dict[str, Any]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import re
 import time
 from collections.abc import (
@@ -22,8 +23,10 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
+from pathlib import Path, PurePosixPath
 from shutil import rmtree
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, quote, urlsplit
@@ -43,7 +46,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # Names of the metadata files of a group or an array, in Zarr formats 3 and 2.
-METADATA_FILES = ("zarr.json", ".zgroup", ".zarray")
+METADATA_FILES = ("zarr.json", ".zgroup", ".zarray", ".zmetadata")
 # Names of the subgroups that each hold one version of a store's arrays; see `atomic_write`.
 _VERSION = re.compile(r"version-[0-9a-f]{32}")
 
@@ -248,6 +251,21 @@ class RemoteStore(Store):
         """Return the child ``name`` of this group as a separate store."""
         return RemoteStore(self.whole, self.access, self._root + name)
 
+    def list_parents(self) -> Sequence[tuple[str, StorePath]]:
+        """List the folders above this group with their URLs, starting with the outermost."""
+        parents = []
+        if isinstance(self.whole, FsspecStore):
+            for path in reversed(PurePosixPath(self.whole.path).parents):
+                if path.name:
+                    url = without_secrets(_filesystem(self.whole).unstrip_protocol(str(path)))
+                    parent = copy(self.whole)
+                    parent.path = str(path)
+                    parents.append((url, StorePath(parent)))
+        for path in reversed(PurePosixPath(self._root).parents):
+            url = "/".join([self.access.url, *path.parts])
+            parents.append((url, StorePath(self.whole, "/".join(path.parts))))
+        return parents
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, RemoteStore):
             return False
@@ -276,6 +294,15 @@ class RemoteStore(Store):
     async def exists(self, key: str) -> bool:
         self._clear_listing_cache()
         return await self._request(self.whole.exists, key)
+
+    async def is_file(self) -> bool:
+        """Whether there is a single object in place of this group."""
+        if not isinstance(self.whole, FsspecStore):
+            return False
+        self._clear_listing_cache()
+        path = f"{self.whole.path}/{self._root}".rstrip("/")
+        # In fsspec, a leading underscore marks the asynchronous form of a public method.
+        return bool(await self.access.request(partial(self.whole.fs._isfile, path)))
 
     async def set(self, key: str, value: Buffer) -> None:
         await self._request(self.whole.set, key, value)
@@ -421,6 +448,53 @@ def list_names(location: StoreLocation) -> list[str]:
         return {name async for name in location.store.list_dir("") if name}
 
     return sorted(sync(read()))
+
+
+def is_file(location: StoreLocation) -> bool:
+    """Whether a path or URL names a single file or object, rather than a folder or nothing."""
+    if location.folder is not None:
+        return location.folder.is_file()
+    assert isinstance(location.store, RemoteStore)
+    return bool(sync(location.store.is_file()))
+
+
+def iter_keys(location: StoreLocation) -> Iterator[str]:
+    """Yield the relative paths of all files below a location. Links to folders are not followed."""
+
+    async def read() -> list[str]:
+        # Some tools represent a folder by an empty object whose key ends in a slash.
+        return [key async for key in location.store.list() if key and not key.endswith("/")]
+
+    if location.folder is None:
+        yield from sync(read())
+        return
+    for folder, _, names in os.walk(location.folder):
+        prefix = Path(folder).relative_to(location.folder).parts
+        yield from ("/".join([*prefix, name]) for name in names)
+
+
+def get_enclosing_store(location: StoreLocation) -> str | None:
+    """Return the path or URL of the outermost Zarr store that a location is inside, if any."""
+    if location.folder is not None:
+        for folder in reversed(location.folder.resolve().parents):
+            if any((folder / name).is_file() for name in METADATA_FILES):
+                return str(folder)
+        return None
+    assert isinstance(location.store, RemoteStore)
+    for url, parent in location.store.list_parents():
+        if sync(location.store.access.request(partial(_has_metadata, parent))):
+            return url
+    return None
+
+
+async def _has_metadata(folder: StorePath) -> bool:
+    try:
+        contents = await asyncio.gather(*((folder / name).get() for name in METADATA_FILES))
+    except Exception as error:
+        if not is_refused(error):
+            raise
+        return False  # Credentials are often limited to one prefix of a bucket.
+    return any(content is not None for content in contents)
 
 
 def remove(location: StoreLocation) -> None:

@@ -20,7 +20,8 @@ import mmap
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
+from itertools import islice
 from pathlib import Path
 from shutil import rmtree
 from typing import Any, TypeVar
@@ -38,13 +39,13 @@ from zarr.storage import LocalStore, StorePath
 from dask_dml._compat.zarr import sync
 from dask_dml._data.chunking import MAX_CHUNK_BYTES, chunk_region
 from dask_dml._data.zarr.locations import METADATA_FILES, StoreLocation, is_version, list_names
+from dask_dml._data.zarr.overwrite import is_ours, iter_array_paths
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
     CorruptChunkError,
     DataError,
     StoreError,
-    StoreExistsError,
     StoreFormatError,
     StoreVersionError,
 )
@@ -68,7 +69,7 @@ _MAX_CHUNKS = 10_000_000
 # For files below this size, a plain read is faster than memory mapping.
 _MAPPED_BYTES = 100_000
 _HALF_WRITTEN = "is half written: its writer was interrupted or is still running. Write it again"
-_WRITE_AGAIN = "Write a dataset from its arrays: dask_dml.write_dataset(store, X, y)"
+_MAX_LISTED_ARRAYS = 50
 
 
 def read_store(
@@ -99,6 +100,8 @@ def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
         manifest = _parse_manifest(read_file(location.store, METADATA_FILES[0]), location.url)
     except FileNotFoundError as error:
         raise StoreFormatError(_explain_absence(location)) from error
+    if not manifest:
+        raise StoreFormatError(_explain_foreign_store(location))
     if manifest.get("state") != "complete":
         raise StoreFormatError(f"{location.url} {_HALF_WRITTEN}")
     actual_kind = manifest.get("kind")
@@ -139,41 +142,6 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
     return arrays
 
 
-def check_free(
-    location: StoreLocation, overwrite: bool, kind: str, ignored: Collection[str] = ()
-) -> None:
-    """Check that a store of the given ``kind`` may be written to this location.
-
-    Raises StoreExistsError if the location is occupied and ``overwrite`` is False, or if it holds
-    something other than a Zarr store of the same kind. Files and folders named in ``ignored``, such
-    as an unfinished copy of the new store, do not count as occupying the location.
-    """
-    is_file = location.folder is not None and location.folder.is_file()
-    names = [] if is_file else [name for name in list_names(location) if name not in ignored]
-    if not names and not is_file:
-        return
-    if not _is_store(location, names):
-        raise StoreExistsError(
-            f"{location.url} exists and is not a Zarr store, so it is not overwritten: choose "
-            "another name"
-        )
-    if not overwrite:
-        raise StoreExistsError(f"{location.url} exists: pass overwrite=True or choose another name")
-    existing_kind = read_manifest(location).get("kind", kind)
-    if existing_kind != kind:
-        raise StoreExistsError(
-            f"{location.url} holds a {existing_kind}, and a {kind} does not overwrite it: "
-            "choose another name"
-        )
-
-
-def _is_store(location: StoreLocation, names: Collection[str]) -> bool:
-    """Whether a folder that contains ``names`` is a Zarr store, possibly an incomplete one."""
-    if any(name in METADATA_FILES or is_version(name) for name in names):
-        return True
-    return "X" in names and bool(sync(location.store.exists("X/zarr.json")))
-
-
 def _explain_absence(location: StoreLocation) -> str:
     """Return an error message for a location that has no Zarr group."""
     if location.folder is not None and location.folder.is_file():
@@ -183,12 +151,35 @@ def _explain_absence(location: StoreLocation) -> str:
         )
     names = list_names(location)
     if not {*names}.isdisjoint(METADATA_FILES):
-        return (
-            f"{location.url} is in version 2 of Zarr, and dask_dml reads version 3. {_WRITE_AGAIN}"
-        )
-    if _is_store(location, names):
+        return _explain_foreign_store(location)
+    if is_ours(location):
         return f"{location.url} {_HALF_WRITTEN}"
     return f"{location.url} is not a Zarr store" if names else f"there is nothing at {location.url}"
+
+
+def _explain_foreign_store(location: StoreLocation) -> str:
+    """Return an error message that lists the arrays of a store, and shows how to pass one."""
+    paths = list(islice(iter_array_paths(location), _MAX_LISTED_ARRAYS + 1))
+    opener = f"X = zarr.open_array({location.url!r}"
+    if not paths:
+        advice = "No arrays were found in it"
+    elif paths == [""]:
+        advice = f"It is a single array. Open it, and pass it as in fit(X, y): {opener}, mode='r')"
+    else:
+        listed = ", ".join(map(repr, paths[:_MAX_LISTED_ARRAYS]))
+        if len(paths) > _MAX_LISTED_ARRAYS:
+            listed += " and more"
+        group, _, name = paths[0].rpartition("/")
+        group_argument = f", group={group!r}" if group else ""
+        advice = (
+            f"Its arrays are {listed}. Open one, and pass it as in fit(X, y): {opener}, "
+            f"path={paths[0]!r}, mode='r'), or if xarray wrote it, "
+            f"X = xarray.open_zarr({location.url!r}{group_argument})[{name!r}]"
+        )
+    return (
+        f"{location.url} is a Zarr store that dask_dml did not write. {advice}. To copy arrays to "
+        "a dataset, call dask_dml.write_dataset(store, X, y) with a new path as store"
+    )
 
 
 def read_manifest(location: StoreLocation) -> dict[str, Any]:
@@ -200,14 +191,14 @@ def read_manifest(location: StoreLocation) -> dict[str, Any]:
 
 
 def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
-    """Extract the manifest from the root group's metadata, or raise StoreFormatError."""
+    """Extract the manifest from the root group's metadata. Returns {} if there is none."""
     try:
         metadata = json.loads(bytes(content))
         manifest = metadata.get("attributes", {}).get(_KEY)
     except (ValueError, AttributeError, RecursionError) as error:
         raise StoreFormatError(f"the metadata of {url} cannot be read: {error}") from error
-    if not isinstance(manifest, dict):
-        raise StoreFormatError(f"{url} is a Zarr store that dask_dml did not write. {_WRITE_AGAIN}")
+    if not isinstance(manifest, dict) or manifest.keys().isdisjoint(["format", "checksum"]):
+        return {}
     is_intact = manifest.get("checksum") == _checksum(manifest)
     if manifest.get("format") != FORMAT and (is_intact or "checksum" not in manifest):
         raise StoreVersionError(
