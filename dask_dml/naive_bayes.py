@@ -18,11 +18,10 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.supervision import supervised
-from dask_dml._data.compute import compute, run
+from dask_dml._data.compute import compute
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import mean_of_rows
 from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import open_rows
+from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, summarise_block
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Payload, Query
@@ -215,8 +214,8 @@ class _NaiveBayes(Estimator):
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        if keep := self._pin_to_parties(X):
-            return float(run([mean_of_rows(self.predict(X) == y, weight, keep)], is_local=False)[0])
+        if get_parties(X) is not None:
+            return float(self._average(self.predict(X) == y, weight, X))
         return float(accuracy_score(y, self.predict(X), sample_weight=weight))
 
 

@@ -399,18 +399,7 @@ def _are_files(X: Any) -> bool:
 def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
     """Open any supported input; a dataset is unpacked into X, target and sample weights."""
     rows = open_rows(X, y, sample_weight, reads_files=_are_files(X))
-    dataset = getattr(rows.X, "dataset", None) if rows.dataset is None else rows.dataset
-    if dataset is None:
-        return rows
-    if hasattr(dataset, "owners"):
-        raise IncompatibleError(
-            f"rows of {dataset.url} must stay with their parties: use a linear model"
-        )
-    return Rows(
-        rows.X if rows.dataset is None else dataset.X,
-        dataset.y if rows.y is None else rows.y,
-        dataset.sample_weight if rows.sample_weight is None else rows.sample_weight,
-    )
+    return rows.collections("a wrapped estimator")
 
 
 def _dataset_names(X: Any) -> list[str] | None:

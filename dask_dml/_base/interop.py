@@ -17,12 +17,13 @@ from sklearn.compose import ColumnTransformer
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
+from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.parties.results import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml.errors import IncompatibleError
 
 
 def takes_lazy_data(value: Any) -> bool:
@@ -103,16 +104,10 @@ def _open(values: Any) -> Any:
     """Return lazy values as a dask collection, and other values unchanged."""
     if is_dask_frame(values):
         return freeze_frames(values)[0]
-    rows = open_rows(values) if hasattr(values, "feature_names") else None
-    if rows is None or rows.dataset is None:
-        is_array = isinstance(values, da.Array) or hasattr(values, "chunks")
-        return unwrap_array(values, "X") if is_array else values
-    if hasattr(values, "owners"):
-        raise IncompatibleError(
-            f"rows of {values.url} must stay with their parties, but other packages need them "
-            "in this process: use an estimator of dask_dml and the name of a score"
-        )
-    return values.X
+    if isinstance(values, BaseDataset | TransformedRows):
+        return open_rows(values).collections("an estimator or scorer of another package").X
+    is_array = isinstance(values, da.Array) or hasattr(values, "chunks")
+    return unwrap_array(values, "X") if is_array else values
 
 
 def _join(parts: Any, axis: int) -> Any:

@@ -44,6 +44,8 @@ from dask_dml._compat.distributed import (
     reconnecting_for,
     runs_its_workers,
 )
+from dask_dml._data.base_dataset import BaseDataset
+from dask_dml._data.inputs import get_parties
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._distributed.driver import (
     CANCELLED,
@@ -646,7 +648,7 @@ def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]
     client = given or current_client()
     if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
         return None
-    if runs_its_workers(client) or any(map(_has_parties, data)):
+    if runs_its_workers(client) or any(map(get_parties, data)):
         return None
     # Transformers and functions compute wherever Dask's configuration says.
     if runtime is None and not hasattr(estimator, "runtime") and cluster_client() is None:
@@ -672,16 +674,11 @@ def _needs_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any])
 
 
 def _is_lazy(value: Any) -> bool:
-    return is_dask_collection(value) or hasattr(value, "chunks") or hasattr(value, "feature_names")
-
-
-def _has_parties(value: Any) -> bool:
-    inner = (getattr(value, name, None) for name in ("dataset", "joined"))
-    return not hasattr(value, "iloc") and any(hasattr(each, "owners") for each in (value, *inner))
+    return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)
 
 
 def _refuse_parties(data: Sequence[Any], what: str) -> None:
-    if any(map(_has_parties, data)):
+    if any(map(get_parties, data)):
         raise IncompatibleError(
             f"{what} puts the driver on a worker, where it would see the sums of all parties: "
             "call fit with the default driver, which stays in the client for such data"

@@ -6,13 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 import dask
 from distributed import Client, secede
 
 from dask_dml._asynchronous.topology import TrainingPlan, check_groups
+from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._data.parties.results import Placement
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
@@ -23,10 +25,6 @@ from dask_dml._supervision.scope import current_policy
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.paths import refuse_url
 from dask_dml.errors import IncompatibleError
-
-if TYPE_CHECKING:
-    from dask_dml._data.parties.federated_dataset import Party
-    from dask_dml._data.parties.join import PartyReader
 
 __all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
 
@@ -234,20 +232,16 @@ class Runtime:
             return source, chosen.why
         return merge_column_blocks(source, chosen.is_recut), chosen.why
 
-    def site(self, owners: Sequence[Party]) -> PartyReader:
-        """Return a reader for the data of these parties.
+    def place(self, parties: Parties) -> Placement:
+        """Return where the results for the rows of parties are computed.
 
-        If any party restricts its data to its own workers (``is_pinned``) and there is a cluster,
-        each party's workers do the reading. Otherwise, this process reads the data.
+        That is on each party's own workers, or in this process if there is no cluster.
         """
         # Imported lazily: workers import this module, and the storage code is slow to import.
-        from dask_dml._data.parties.join import PartyReader
         from dask_dml._distributed.party_workers import pinned_site
 
-        if not any(owner.is_pinned for owner in owners):
-            return PartyReader(is_pinned=False)
-        names, client = [owner.name for owner in owners], _cluster(self._client())
-        return pinned_site(names, client, self.faults)
+        reader = pinned_site(parties.names, _cluster(self._client()), self.faults)
+        return Placement(reader, parties.by_chunk)
 
     def _client(self) -> Client | Literal["local"] | None:
         if self.client is None and not is_in_task():

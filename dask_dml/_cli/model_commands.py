@@ -22,6 +22,7 @@ from sklearn.pipeline import Pipeline, make_pipeline
 from dask_dml import ensemble, linear_model, open_dataset
 from dask_dml._base.jobs import attach, submit
 from dask_dml._base.persistence import load_model, save
+from dask_dml._base.runtime import default_runtime
 from dask_dml._cli.common import (
     Command,
     check_output_free,
@@ -38,7 +39,7 @@ from dask_dml._cli.common import (
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
-from dask_dml._data.dataset import Dataset
+from dask_dml._data.dataset import Dataset, count_target_numbers
 from dask_dml._data.indexing import DatasetRows
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.io.read_frame import (
@@ -50,6 +51,7 @@ from dask_dml._data.io.read_frame import (
 )
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._data.targets import count_numbers
 from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.overwrite import check_free
@@ -491,13 +493,16 @@ def _check_classes(X: Any, y: Any) -> None:
     """Raise a usage error if a classifier's target is numeric with too many distinct values."""
     if y is not None:
         name = y.name
-        some = compute(y.partitions[0])[0].dropna()
+        n_values = count_numbers(compute(y.partitions[0])[0].dropna())
     else:
+        require_target(X)
+        name = X.target or "y"
         dataset = X.target_party.dataset if isinstance(X, OwnedDataset) else X
-        require_target(dataset)
-        name, some = dataset.target or "y", dataset.sample.y
-    values = np.asarray(some)
-    n_values = len(np.unique(values)) if values.dtype.kind in "iuf" else 0
+        if dataset.owner is None:
+            n_values = count_target_numbers(dataset)
+        else:
+            reader = default_runtime().place(X.parties).reader
+            n_values = reader.run(dataset.owner, count_target_numbers, dataset)
     if n_values > _MAX_CLASSES:
         raise click.UsageError(
             f"the target {name!r} is numeric with at least {n_values:,} distinct values, too many "
@@ -575,7 +580,7 @@ def predict_command(
     else:
         rows = open_stores(stores)
         if rows.ids is not None:
-            columns["id"] = rows.ids
+            columns["id"] = rows.ids if rows.parties is None else rows.ids.persist()
     # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
     # validate the input.
     if isinstance(fitted, Pipeline) and len(fitted) > 1:

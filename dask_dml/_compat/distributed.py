@@ -19,6 +19,7 @@ from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
 
 import dask
+from dask._task_spec import convert_legacy_graph
 from dask.utils import parse_timedelta
 from distributed import (
     Adaptive,
@@ -57,6 +58,7 @@ __all__ = [
     "client_of",
     "connect_from_worker",
     "connection_pool",
+    "convert_legacy_graph",
     "count_running_tasks",
     "disconnect_from",
     "dumps",

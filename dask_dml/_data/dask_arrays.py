@@ -28,7 +28,6 @@ from dask_dml.errors import DataError
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
-_FEDERATED_LAYER = "dml-federated"
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -233,21 +232,6 @@ def known_lengths(rows: Any) -> tuple[int, ...] | None:
     return rows.chunks[0] if is_known else None
 
 
-def mark_federated(array: da.Array) -> da.Array:
-    """Return the same array, marked as holding rows that must not reach another party's workers.
-
-    The mark is an empty layer of the graph, which every array that is derived from it inherits.
-    """
-    mark = HighLevelGraph({_FEDERATED_LAYER: {}}, {_FEDERATED_LAYER: set()})
-    graph = HighLevelGraph.merge(array.dask, mark)
-    return da.Array(graph, array.name, array.chunks, meta=array._meta)
-
-
-def is_federated(array: da.Array) -> bool:
-    """Whether an array is derived from a result of `mark_federated`."""
-    return _FEDERATED_LAYER in array.dask.layers
-
-
 def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
     """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
 
@@ -317,29 +301,8 @@ def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
     return [known.get(array.name, array) for array in arrays]
 
 
-def mean_of_rows(
-    values: da.Array, weight: da.Array | None, keep: Callable[[da.Array], da.Array] | None = None
-) -> da.Array:
-    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T).
-
-    ``keep`` is needed only for federated data. It is a function that takes the dask array of
-    per-block sums, and makes each sum run on the workers of the party that owns the block.
-    """
-    if keep is not None:
-        weight = da.ones(values.shape[0], chunks=values.chunks[:1]) if weight is None else weight
-        total, total_weight = (
-            keep(
-                rows.map_blocks(
-                    np.sum,
-                    axis=0,
-                    keepdims=True,
-                    dtype=np.float64,
-                    chunks=((1,) * rows.numblocks[0], *rows.chunks[1:]),
-                )
-            ).sum(axis=0)
-            for rows in ((values.T * weight).T, weight)
-        )
-        return cast(da.Array, total / total_weight)
+def mean_of_rows(values: da.Array, weight: da.Array | None) -> da.Array:
+    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T)."""
     if weight is None:
         return cast(da.Array, values.mean(axis=0))
     return cast(da.Array, (values.T * weight).sum(axis=-1) / weight.sum())

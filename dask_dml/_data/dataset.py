@@ -16,11 +16,14 @@ import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid, Layout, Overview, as_html, check_layout, make_grid
 from dask_dml._data.compute import current_workers
+from dask_dml._data.parties.access import access_error
+from dask_dml._data.targets import count_numbers
 from dask_dml._data.zarr.feature_formats import features_of
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
-from dask_dml._data.zarr.store import ZarrArray, read_chunk, read_store, read_whole
+from dask_dml._data.zarr.store import ZarrArray, lock_array, read_chunk, read_store, read_whole
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
@@ -38,7 +41,7 @@ class Sample:
     sample_weight: NDArray[Any] | None
 
 
-class Dataset:
+class Dataset(BaseDataset):
     """A table in a Zarr store, exposed as dask arrays.
 
     Datasets are returned by `write_dataset`, `open_dataset` and `ingest`. Only metadata is read
@@ -71,6 +74,9 @@ class Dataset:
     block_nbytes : tuple of int
         In-memory size of the features of each row chunk, in bytes.
     url : str
+    owner : str or None
+        The party whose workers alone may read the arrays and the sample. It is set only in the
+        datasets that `open_dataset` joins with ``owners=`` on a cluster.
     sample : Sample
         A small random sample of the rows, read on first access.
 
@@ -97,7 +103,9 @@ class Dataset:
         manifest: dict[str, Any],
         grid: BlockGrid,
         arrays: dict[str, ZarrArray],
+        owner: str | None = None,
     ) -> None:
+        self.owner = owner
         self._location = location
         self._manifest = manifest
         self._features = features_of(manifest)
@@ -122,7 +130,7 @@ class Dataset:
     @cached_property
     def X(self) -> da.Array:  # noqa: N802
         """The features, a dask array of shape (n_rows, n_columns)."""
-        return self._features.blocks(self._arrays, self.grid, f"dml-{self.uid}-X")
+        return self._features.blocks(self._arrays, self.grid, self._name_array("X"))
 
     @cached_property
     def y(self) -> da.Array | None:
@@ -229,6 +237,8 @@ class Dataset:
         """
         from dask_dml._data.zarr.rechunk import Stored, repartition
 
+        if self.owner is not None:
+            raise access_error(self.owner)  # now, before an unfinished copy is left behind
         is_own = storage_options is None and self._location.is_url(store)
         location = self._location if is_own else resolve_location(store, storage_options)
         itemsize = sum(self.block_nbytes) / (self.n_rows * self.n_columns)
@@ -292,8 +302,13 @@ class Dataset:
         """A unique identifier of this dataset. Overwriting the store produces a new identifier."""
         return str(self._manifest["uid"])
 
-    def __dask_tokenize__(self) -> tuple[str, str]:
-        return "dask_dml.Dataset", self.uid
+    def __dask_tokenize__(self) -> tuple[str, str, str | None]:
+        return "dask_dml.Dataset", self.uid, self.owner
+
+    def _name_array(self, name: str) -> str:
+        # Dask would answer a task with the result of another one that has the same key.
+        suffix = "" if self.owner is None else f"-of-{self.owner}"
+        return f"dml-{self.uid}-{name}{suffix}"
 
     def _column(self, name: str) -> da.Array | None:
         if name not in self._arrays:
@@ -305,7 +320,7 @@ class Dataset:
             chunks=(self.grid.row_chunks,),
             dtype=dtype,
             meta=np.empty(0, dtype=dtype),
-            name=f"dml-{self.uid}-{name}",
+            name=self._name_array(name),
         )
         return blocks
 
@@ -314,6 +329,18 @@ def open_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -
     """Open one store; see `dask_dml.open_dataset`."""
     location = resolve_location(store, storage_options)
     return read_store(location, "dataset", partial(_open_arrays, location))
+
+
+def count_target_numbers(dataset: Dataset) -> int:
+    """Count the distinct numbers among the targets of a dataset's stored sample."""
+    y = dataset.sample.y
+    return 0 if y is None else count_numbers(y)
+
+
+def lock_dataset(dataset: Dataset, party: str) -> Dataset:
+    """Return the same dataset, with chunks that only the workers of ``party`` can read."""
+    arrays = {name: lock_array(array, party) for name, array in dataset._arrays.items()}
+    return Dataset(dataset._location, dataset._manifest, dataset.grid, arrays, owner=party)
 
 
 def _open_arrays(

@@ -15,6 +15,7 @@ from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
+from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.dask_frames import count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class DatasetView:
+class DatasetView(BaseDataset):
     """Base class for subsets and joins of datasets, which estimators accept like a `Dataset`."""
 
     X: da.Array

@@ -13,6 +13,7 @@ from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.utils.validation import check_array, check_X_y
 
+from dask_dml._data.base_dataset import BaseDataset, Parties
 from dask_dml._data.block_source import ArraySource, Source, dask_source
 from dask_dml._data.chunking import choose_grid
 from dask_dml._data.columns.encoders import NamedBlock
@@ -34,7 +35,8 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
-from dask_dml._data.parties.federated_dataset import OwnedDataset, TransformedRows, require_target
+from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._data.parties.results import TransformedRows, refuse_party_results
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
 from dask_dml.errors import DataError, IncompatibleError
@@ -93,7 +95,8 @@ def open_rows(
         X = open_dataset(X)
     elif isinstance(X, TransformedRows):
         X = X.joined
-    elif not _is_dataset(X):
+    elif not isinstance(X, BaseDataset):
+        refuse_party_results(X, argument)
         X = unwrap_array(X, argument)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
@@ -110,9 +113,10 @@ def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
     return X.drop(columns=y), X[y]
 
 
-def _is_dataset(X: Any) -> bool:
-    # Encoded tables are also defined in `dask_dml._data`, but only datasets have `feature_names`.
-    return type(X).__module__.startswith("dask_dml._data.") and hasattr(X, "feature_names")
+def get_parties(value: object) -> Parties | None:
+    """Return the parties on whose workers any argument must stay, or None; nothing is opened."""
+    dataset = value.joined if isinstance(value, TransformedRows) else value
+    return dataset.parties if isinstance(dataset, BaseDataset) else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +134,7 @@ class Rows:
     @cached_property
     def dataset(self) -> Any:
         """X if it is a `Dataset` or a subset or join of datasets, and otherwise None."""
-        return self.X if _is_dataset(self.X) else None
+        return self.X if isinstance(self.X, BaseDataset) else None
 
     @property
     def is_lazy(self) -> bool:
@@ -138,21 +142,46 @@ class Rows:
         return self.dataset is not None or is_dask_collection(self.X)
 
     @property
+    def parties(self) -> Parties | None:
+        """The parties on whose workers the data must stay, or None if it may be pooled."""
+        return get_parties(self.X)
+
+    @property
     def is_pinned(self) -> bool:
-        """Whether any of the data is federated and may be read only by its own party's workers."""
-        return any(party.is_pinned for party in getattr(self.dataset, "owners", ()))
+        """Whether the data must stay on the workers of its `parties`."""
+        return self.parties is not None
 
-    def refuse_pinned(self, what: str) -> None:
-        """Raise IncompatibleError if the data must stay on the workers of the parties that own it.
+    def require_poolable(self, operation: str) -> None:
+        """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.
 
-        ``what`` is the name of the rejected operation, for use in the error message.
+        This gives an early and specific error. Without it, the operation would fail when it reads
+        a party's store; see `require_access`.
         """
-        if self.is_pinned:
-            parties = ", ".join(repr(party.name) for party in self.dataset.owners)
+        if self.parties is not None:
             raise IncompatibleError(
-                f"{what} needs values of single rows, and those of {parties} must stay with their "
-                "parties: have each party do this on its own store"
+                f"{operation} needs values of single rows, and those of {self.parties} must stay "
+                "with their parties: have each party do this on its own store and machines"
             )
+
+    def collections(self, operation: str) -> Rows:
+        """Replace a dataset with its dask arrays, which any worker may compute.
+
+        Its target and weights are used unless others were given. See `require_poolable` for
+        ``operation``.
+        """
+        self.require_poolable(operation)
+        # The output of a transformer remembers the dataset that it was computed from.
+        origin = self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
+        if origin is None:
+            return self
+        return replace(
+            self,
+            X=self.X if self.dataset is None else origin.X,
+            y=origin.y if self.y is None else self.y,
+            sample_weight=origin.sample_weight
+            if self.sample_weight is None
+            else self.sample_weight,
+        )
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -194,7 +223,16 @@ class Rows:
             raise ValueError(
                 f"{type(estimator).__name__} requires y to be passed, but the target y is None"
             )
-        return y, weight
+        return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
+
+    def _split_by_party(self, values: Any, argument: str) -> Any:
+        """Chunk in-memory values like federated rows, so that a party is sent only its own."""
+        if not self.is_pinned or is_dask_collection(values) or np.ndim(values) == 0:
+            return values
+        plain = plain_values(values, argument)
+        if len(plain) != self.dataset.n_rows:
+            return plain  # `align_row_chunks` reports this
+        return da.from_array(plain, chunks=(self.dataset.grid.row_chunks, *plain.shape[1:]))
 
     def features(self, estimator: Any = None) -> Any:
         """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
@@ -203,9 +241,9 @@ class Rows:
         scikit-learn, whose errors name ``estimator``. Federated data that must stay on its parties'
         workers is rejected, because Dask could compute the returned array on any worker.
         """
-        self.refuse_pinned("this function" if estimator is None else type(estimator).__name__)
         if self.is_lazy:
-            return lazy_arrays(X=self.X if self.dataset is None else self.dataset.X)["X"]
+            operation = "this function" if estimator is None else type(estimator).__name__
+            return lazy_arrays(X=self.collections(operation).X)["X"]
         if isinstance(self.X, NamedBlock):
             return self.X.plain
         X = read_local_features(self.X)
@@ -272,13 +310,14 @@ class Rows:
                 source,
                 parties=tuple(party.name if party.is_pinned else "" for party in dataset.owners),
                 target_part=dataset.owners.index(dataset.target_party),
+                known_nbytes=dataset.column_block_nbytes,
             )
         if dataset is None:
             return source
         return replace(
             source,
             known_nbytes=dataset.block_nbytes if dataset.grid.shape[1] == 1 else None,
-            chunk_parties=getattr(dataset, "block_parties", ()),
+            chunk_parties=() if self.parties is None else self.parties.by_chunk,
         )
 
     def _local_source(self, y: Any, weight: Any, estimator: Any) -> Source:

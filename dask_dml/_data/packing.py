@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import operator
 import pickle
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, TypeVar
@@ -17,7 +17,8 @@ from typing import Any, TypeVar
 import cloudpickle
 from dask.core import flatten
 from dask.optimization import cull
-from dask.task_spec import List, Task, TaskRef
+from dask.task_spec import GraphNode, List, Task, TaskRef
+from dask.typing import Key
 
 from dask_dml._utils.functions import CallOnLoad
 
@@ -80,23 +81,28 @@ def call_packed(packed: bytes, values: Sequence[Any]) -> Any:
     return function(*arguments)
 
 
-_CALL_PACKED = packed_function(call_packed)
+CALL_PACKED = packed_function(call_packed)
 
 
 def pack_call(
-    function: Callable[..., Any], arguments: Sequence[Any], reference_type: type[Any]
+    function: Callable[..., Any],
+    arguments: Sequence[Any],
+    reference_type: type[Any],
+    caller: bytes = CALL_PACKED,
 ) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
     """Pack ``function(*arguments)`` into a Dask task tuple: a callable and three arguments.
 
     ``arguments`` may contain instances of ``reference_type`` at any depth. Each one stands for the
     result of the task that its ``key`` attribute names. These references are not pickled. They are
     listed in the last item of the tuple, so that Dask can see the task's dependencies.
+
+    ``caller`` is the `packed_function` that makes the call on the worker, like `call_packed`.
     """
     file = io.BytesIO()
     packer = _Packer(file, reference_type)
     packer.dump((function, arguments))
     references = [reference for _, reference in packer.references.values()]
-    return operator.call, Task(None, pickle.loads, _CALL_PACKED), file.getvalue(), references
+    return operator.call, Task(None, pickle.loads, caller), file.getvalue(), references
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:
@@ -135,6 +141,16 @@ def _pack_task(key: Hashable, task: Any) -> Any:
     buffers: list[Any] = []
     if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
         return task
-    values = {name: _Dependency(name) for name in task.dependencies}
-    call, unpack, packed, dependencies = pack_call(task, [values], _Dependency)
+    return pack_node(task, key, renamed={})
+
+
+def pack_node(
+    node: GraphNode, key: Hashable, renamed: Mapping[Key, Key], caller: bytes = CALL_PACKED
+) -> Task:
+    """Pack a node of a task graph as the task ``key``; see `pack_call` for ``caller``.
+
+    ``renamed`` holds the new keys of those of its dependencies whose keys change too.
+    """
+    values = {name: _Dependency(renamed.get(name, name)) for name in node.dependencies}
+    call, unpack, packed, dependencies = pack_call(node, [values], _Dependency, caller)
     return Task(key, call, unpack, packed, List(*(TaskRef(each.key) for each in dependencies)))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from enum import Enum
 
+import numpy as np
+from numpy.typing import ArrayLike
+
 # This hint is appended to the error when a regression target contains strings.
 TEXT_ADVICE = (
     "to predict classes, use a classifier such as LogisticRegression, or give a custom model "
@@ -17,3 +20,9 @@ class TargetKind(Enum):
     CLASSES = "classes"
     NUMBERS = "numbers"
     NONE = "none"
+
+
+def count_numbers(y: ArrayLike) -> int:
+    """Count the distinct values of a numeric target. Any other target has none."""
+    values = np.asarray(y)
+    return len(np.unique(values)) if values.dtype.kind in "iuf" else 0

@@ -5,6 +5,8 @@ possible stay resident, and the rest are *streamed*, that is, read again in ever
 worker leaves, Dask recomputes its blocks where it can. When a worker stops responding, the fit does
 not wait for it: other workers recompute its blocks from the original files or task graphs.
 
+The blocks of federated data are `Sealed`, and are read again instead of being copied.
+
 The data may also be partitioned vertically into *column parts*, for example one per party. A
 *column block* is the intersection of one column part with one block of rows; see `vertical`.
 Without vertical partitioning, each block consists of a single column block.
@@ -21,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet, proxy
 
 from dask.delayed import Delayed
+from dask.typing import Key
 from distributed import Future, futures_of, get_worker
 
 from dask_dml._compat.distributed import address_of
@@ -41,6 +44,7 @@ from dask_dml._data.block_source import (
     read_ahead,
     slice_rows,
 )
+from dask_dml._data.parties.sealed import PartyGraph
 from dask_dml._distributed.rpc import BlockKeys
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.query import (
@@ -150,6 +154,8 @@ class BlockManager:
         self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
         self.placed: dict[int, str] = {}
+        self._chunks: list[tuple[Delayed, ...]] = []  # see `DaskSource.chunks`
+        self._streamed_chunks: set[int] = set()
         self._data: list[_BlockData] = []
         self._keys: list[BlockKeys] = []  # the cached result of `keys`
         self._steps: list[Step] = []
@@ -205,34 +211,29 @@ class BlockManager:
         ]
 
     def _load_chunks(self, source: DaskSource) -> None:
-        chunks, cuts = source.chunks(), self._cuts
+        chunks = self._chunks = source.chunks()
+        cuts = self._cuts
         self._register_inputs(source)
         graph = merge_graphs([chunk[:1] for chunk in chunks])
         origins = [find_persisted_ancestor(graph, chunk[0].key, self._inputs) for chunk in chunks]
         at_origin = {b: o for b, cut in enumerate(cuts) if (o := origins[cut.chunk])}
         self._update_placement(self._get_holders(at_origin))
+        self._streamed_chunks = {cuts[b].chunk for b in self._choose_streamed(source)}
+        self._data = [_BlockData(None)] * len(cuts)
+        if self._columns.is_owned:
+            self._load_sealed(self.placed)
+            return
         chunk_workers = self._choose_chunk_workers(self.placed)
-        streamed_chunks = {cuts[b].chunk for b in self._choose_streamed(source)}
-        is_owned = {cut.chunk: bool(self._columns.party(b)) for b, cut in enumerate(cuts)}
-        missing: dict[tuple[str, bool], list[Delayed]] = {}
+        missing: dict[str, list[Delayed]] = {}
         for chunk, worker in chunk_workers.items():
-            wanted = chunks[chunk]
-            if chunk in streamed_chunks:
-                # With vertical partitioning, only X is read again in every round. The target and
-                # the weights stay in memory.
-                wanted = wanted[1:] if self.has_column_parts else ()
-            absent = [part for part in wanted if part.key not in self._inputs]
-            if absent:
-                missing.setdefault((worker, is_owned[chunk]), []).extend(absent)
+            if absent := self._list_parts_to_load(chunk):
+                missing.setdefault(worker, []).extend(absent)
         futures = dict(self._inputs)
-        for where, absent in missing.items():
-            new_futures = self._tasks.persist(absent, *where)
+        for worker, absent in missing.items():
+            new_futures = self._tasks.persist(absent, worker)
             self._run_futures.update(new_futures)
             futures |= {future.key: future for future in new_futures}
-        for column_block, cut in enumerate(cuts):
-            X, y, weight = make_raw_block([futures.get(part.key) for part in chunks[cut.chunk]])
-            X = self._readers[column_block] if X is None else X
-            self._data.append(_BlockData(X, y, weight, rows=cut.rows))
+        self._set_data(range(len(cuts)), futures)
         persisted = {
             column_block: held.X
             for column_block, held in enumerate(self._data)
@@ -242,6 +243,48 @@ class BlockManager:
             column_block: (chunk_workers[cut.chunk],) for column_block, cut in enumerate(cuts)
         }
         self._move(loaded_at | self._get_holders(persisted))
+
+    def _load_sealed(self, column_blocks: Collection[int]) -> None:
+        """Have the workers read their column blocks of federated data from the parties' stores.
+
+        This is also how such blocks are moved and recomputed, since they cannot be copied.
+        """
+        by_worker: dict[str, list[int]] = {}
+        for column_block in sorted(column_blocks):
+            by_worker.setdefault(self.placed[column_block], []).append(column_block)
+        graph = PartyGraph(
+            part for b in column_blocks for part in self._chunks[self._cuts[b].chunk]
+        )
+        for worker, assigned in by_worker.items():
+            keys_by_block: dict[int, list[Key]] = {}
+            for column_block in assigned:
+                for part in self._list_parts_to_load(self._cuts[column_block].chunk):
+                    keys_by_block.setdefault(self._columns.block(column_block), []).append(part.key)
+            futures = (
+                self._tasks.persist_sealed(graph, keys_by_block, worker) if keys_by_block else {}
+            )
+            self._run_futures.update(futures.values())
+            self._set_data(assigned, self._inputs | futures)
+        for column_block in column_blocks:
+            self._repeat_steps(column_block)
+
+    def _list_parts_to_load(self, chunk: int) -> list[Delayed]:
+        """Return those of a chunk's X, y and weights that belong in memory and are not there."""
+        wanted = self._chunks[chunk]
+        if chunk in self._streamed_chunks:
+            # With vertical partitioning, only X is read again in every round. The target and the
+            # weights stay in memory.
+            wanted = wanted[1:] if self.has_column_parts else ()
+        return [part for part in wanted if part.key not in self._inputs]
+
+    def _set_data(self, column_blocks: Iterable[int], futures: Mapping[Any, Future[Any]]) -> None:
+        """Record where the data of column blocks is, given the futures of their chunks by key."""
+        for column_block in column_blocks:
+            chunk, rows = self._cuts[column_block]
+            X, y, weight = make_raw_block([futures.get(part.key) for part in self._chunks[chunk]])
+            X = self._readers[column_block] if X is None else X
+            self._data[column_block] = _BlockData(X, y, weight, rows=rows)
+        self._keys = []
 
     def _update_placement(self, holders: Holders) -> None:
         self.placed = self._executor.choose_workers(holders)
@@ -307,13 +350,13 @@ class BlockManager:
         column_block: int,
         worker: str = "",
     ) -> Future[Any]:
-        """Compute and persist a value on a worker, by default the column block's worker."""
-        future: Future[Any] = self._tasks.submit(
+        """Compute and persist a part of a block, by default on the column block's worker."""
+        submit = self._tasks.submit_sealed if self._columns.is_owned else self._tasks.submit
+        future: Future[Any] = submit(
             function,
             *arguments,
             key=self._tasks.key(name, self._columns.block(column_block), next(self._serial)),
             worker=worker or self.placed[column_block],
-            is_owned=bool(self._columns.party(column_block)),
         )
         self._run_futures.add(future)
         self._keys = []  # The new value is about to replace a part of a block.
@@ -337,6 +380,12 @@ class BlockManager:
             arguments = step.for_block(block), block, *parts
             kept = self._persist(_apply_step, *arguments, name=step.name, column_block=column_block)
             self._data[column_block] = self._data[column_block]._replace(kept=kept)
+
+    def _repeat_steps(self, column_block: int) -> None:
+        """Restore the values that were cached with a column block before it was reloaded."""
+        block = self._columns.block(column_block)
+        if column_block == self._get_target_column_block(block):
+            self._apply_steps(block, self._steps)
 
     def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
         """Return the block's arguments for `cut_block`: X, y, sample_weight, rows and kept.
@@ -383,7 +432,7 @@ class BlockManager:
         related = [b for b, cut in enumerate(self._cuts) if cut.chunk in chunks]
         missing, _ = self._list_missing(related, avoided)
         lost = {self._cuts[b].chunk for b in missing if b in column_blocks}
-        if len(self._get_loaders(lost)) < len(lost):
+        if not parties and len(self._get_loaders(lost)) < len(lost):
             return None
         for column_block in missing:
             self.placed[column_block] = self.choose_worker(column_block, worker, avoided)
@@ -434,6 +483,10 @@ class BlockManager:
             for block in recomputed:
                 self._data[block] = _BlockData(self._readers[block])
             return recomputed
+        if self._columns.is_owned:
+            recomputed = {b for b in column_blocks if not self._is_stranded(b)}
+            self._load_sealed(recomputed)
+            return recomputed
         chunk_workers = self._choose_chunk_workers(column_blocks)
         loaders = self._get_loaders(chunk_workers)
         reloaded: dict[int, _BlockData] = {}
@@ -447,9 +500,7 @@ class BlockManager:
             self._data[column_block] = reloaded[chunk]._replace(rows=rows)
             if self.placed[column_block] != chunk_workers[chunk]:
                 self._copy(column_block, chunk_workers[chunk])
-            block = self._columns.block(column_block)
-            if column_block == self._get_target_column_block(block):
-                self._apply_steps(block, self._steps)
+            self._repeat_steps(column_block)
         return recomputed
 
     def _get_loaders(self, chunks: Collection[int]) -> dict[int, BlockLoader]:
@@ -502,12 +553,12 @@ class BlockManager:
 
     def _move(self, holders: Holders) -> int:
         """Copy column blocks to their assigned workers if needed, and return how many moved."""
-        moved = 0
-        for column_block, where in holders.items():
-            if where and self.placed[column_block] not in where:
-                moved += 1
-                self._copy(column_block, where[0])
-        return moved
+        misplaced = [b for b, where in holders.items() if where and self.placed[b] not in where]
+        if self._columns.is_owned:
+            return len(self._recompute_column_blocks(misplaced))
+        for column_block in misplaced:
+            self._copy(column_block, holders[column_block][0])
+        return len(misplaced)
 
     def _copy(self, column_block: int, worker: str) -> None:
         """Copy a column block from ``worker``, which holds its chunk, to its assigned worker."""
@@ -574,7 +625,9 @@ class BlockManager:
         # The futures are released explicitly because a stored traceback would keep them alive.
         for future in self._run_futures:
             future.release()
-        self._inputs, self._data = {}, []
+        self._inputs = {}
+        self._chunks = []
+        self._data = []
 
 
 def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:

@@ -12,13 +12,15 @@ from typing import Any, TypeVar
 
 import dask
 import dask.array as da
-from distributed import Client, Scheduler, SchedulerPlugin
+from dask.typing import Key
+from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
-from dask_dml._data.dataset import Dataset, open_dataset
+from dask_dml._data.dataset import Dataset, lock_dataset, open_dataset
 from dask_dml._data.packing import packed_function
-from dask_dml._data.parties.federated_dataset import party_worker_addresses
+from dask_dml._data.parties.access import granting_access, party_worker_addresses
 from dask_dml._data.parties.join import PartyReader
+from dask_dml._data.parties.sealed import PartyGraph
 from dask_dml._data.zarr.locations import is_process_local, resolve_location
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._supervision.claim import claim_cluster
@@ -86,7 +88,7 @@ class PartyWorkers(PartyReader):
             self._registry = WorkerRegistry(client, policy.wait_for_workers_s, names)
 
     def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
-        """Open a party's store on each of the party's workers, and return the dataset."""
+        """Open a party's store on each of the party's workers, and return it locked."""
         if not isinstance(store, str) and is_process_local(resolve_location(store).store):
             raise StoreError(
                 f"the store of party {party!r} is in the memory of this process, {store}, where "
@@ -108,7 +110,7 @@ class PartyWorkers(PartyReader):
                     f"workers {address} and {other} of party {party!r} find different datasets at "
                     f"{shown}: pass a path or URL that refers to the same location on both"
                 )
-        return first
+        return lock_dataset(first, party)
 
     def run(self, party: str, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function on one of a party's workers.
@@ -125,21 +127,35 @@ class PartyWorkers(PartyReader):
         result: Result = reply
         return result
 
-    def pin(self, party: str, array: da.Array) -> da.Array:
-        """Persist an array on a party's workers.
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        """Persist each row chunk of an array on the workers of its party.
 
-        The array's inputs are computed there too, unless they are already on the cluster. If the
-        party currently has no worker, Dask waits for one.
+        The chunks' inputs are computed there too, as sealed values, unless they are already on the
+        cluster. If a party loses its workers afterwards, Dask waits for a new one.
         """
+        chunks = array.to_delayed().ravel()
+        graph = PartyGraph(chunks)
+        if not graph.list_needed(chunk.key for chunk in chunks):
+            return array
+        client = self._client
         try:
-            self._client.register_plugin(PartyTasksPlugin(), name=PartyTasksPlugin.name)
+            client.register_plugin(PartyTasksPlugin(), name=PartyTasksPlugin.name)
         except SCHEDULER_ERRORS as error:
             logger.warning("a party's new workers will not be used for predictions: %r", error)
-        with dask.annotate(**{_ANNOTATION: party}):
-            persisted: da.Array = self._client.persist(
-                array, workers=self._registry.workers_of(party), allow_other_workers=False
-            )
-        return persisted
+        with Scope(self._policy):
+            wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
+        name = f"{array.name}-pinned"
+        outputs: dict[str, dict[Key, Key]] = {}
+        for chunk, party in zip(chunks, chunk_parties, strict=True):
+            outputs.setdefault(party, {})[chunk.key] = (name, *chunk.key[1:])
+        futures = []
+        for party, revealed in outputs.items():
+            renamed = {key: _rename_for(party, key) for key in graph.list_needed(revealed)}
+            tasks = graph.seal(renamed | revealed, revealed)
+            workers = self._registry.workers_of(party)
+            with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):
+                futures += client.get(tasks, list(revealed.values()), sync=False)
+        return da.Array({each.key: each for each in futures}, name, array.chunks, meta=array._meta)
 
     def _run_on(
         self,
@@ -153,21 +169,35 @@ class PartyWorkers(PartyReader):
         Workers that are lost meanwhile are left out. If all are, the call is repeated on others.
         """
         client = self._client
+        call = partial(function, *arguments)
         with Scope(self._policy), using_cluster(client), claim_cluster(client):
             for _ in range(1 + self._policy.retries):
                 wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
                 workers = self._registry.workers_of(party)[:max_workers]
-                run = partial(client.run, asyncio.to_thread, workers=workers, on_error="return")
+                run = partial(client.run, workers=workers, on_error="return")
                 # A new worker may still be importing this package in another thread. Importing Zarr
                 # at the same time could see a partially initialised module, so we wait for that.
-                ready = _drop_lost(run(pickle.loads, packed_function(int)))
-                if ready and (replies := _drop_lost(run(function, *arguments, workers=[*ready]))):
+                ready = _drop_lost(run(asyncio.to_thread, pickle.loads, packed_function(int)))
+                if ready and (
+                    replies := _drop_lost(run(_call_with_access, call, workers=[*ready]))
+                ):
                     return replies
         raise ClusterError(
             f"the workers of party {party!r} were lost {1 + self._policy.retries} times while they "
             f"read its store (FaultPolicy(retries=...)), last {', '.join(workers)}: check their "
             "logs, and whether the party's ids fit into their memory"
         )
+
+
+async def _call_with_access(call: Callable[[], Result], dask_worker: Worker) -> Result:
+    with granting_access(dask_worker):
+        return await asyncio.to_thread(call)
+
+
+def _rename_for(party: str, key: Key) -> Key:
+    """Return the key of a party's own, sealed version of a task."""
+    name, *index = key if isinstance(key, tuple) else (key,)
+    return (f"{name}-sealed-{party}", *index)
 
 
 def _drop_lost(replies: Mapping[str, Any]) -> dict[str, Any]:

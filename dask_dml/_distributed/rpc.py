@@ -37,6 +37,8 @@ from dask_dml._compat.distributed import (
     task_pool,
 )
 from dask_dml._data.block_source import RowRange
+from dask_dml._data.parties.access import granting_access
+from dask_dml._data.parties.sealed import unseal
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
 from dask_dml._engine.query import Block, Query, ShardResult, TreeSum, count_bytes, cut_block
 
@@ -218,7 +220,7 @@ class BlockKeys(NamedTuple):
         """Build the block from the worker's ``data``. Fields not named in ``reads`` are None."""
         named = zip(("X", "y", "sample_weight", "kept"), self.parts, strict=True)
         X, y, sample_weight, kept = (
-            None if key is None or name not in reads else data[key] for name, key in named
+            None if key is None or name not in reads else unseal(data[key]) for name, key in named
         )
         return cut_block(self.number, X, y, sample_weight, self.rows, kept)
 
@@ -260,7 +262,8 @@ async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
 
     def evaluate(batch: Shards) -> ShardResult[Any]:
         query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
-        blocks = [each.open(worker.data, query.reads) for _, keys in batch for each in keys]
+        with granting_access(worker):
+            blocks = [each.open(worker.data, query.reads) for _, keys in batch for each in keys]
         return query.evaluate_shard(request.n_blocks, blocks, address)
 
     loop = asyncio.get_running_loop()

@@ -13,15 +13,17 @@ from __future__ import annotations
 import itertools
 import math
 import uuid
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import dask
 from dask.delayed import Delayed
+from dask.typing import Key as DaskKey
 from distributed import Client, Future, futures_of
 
-from dask_dml._data.packing import pack_call, packed_tasks
+from dask_dml._data.packing import CALL_PACKED, pack_call, packed_tasks
+from dask_dml._data.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
 from dask_dml._supervision.policy import Restriction
 
 T = TypeVar("T")
@@ -88,6 +90,7 @@ class TaskSubmitter:
         self._run_id = run_id
         self._resources = dict(restriction.resources)
         self._n_sums = itertools.count()
+        self._n_loads = itertools.count()
 
     def key(self, name: str, *numbers: int) -> Key:
         """Build the Dask key for a task of this run."""
@@ -105,11 +108,20 @@ class TaskSubmitter:
 
         Dask may move the task to another worker, except in two cases: the fit is restricted to
         certain workers, or ``is_owned`` is true. Set ``is_owned`` if the task uses federated data,
-        which must not leave the workers of its party.
+        which must not leave the workers of its party. The task's result may leave them.
         """
-        call = pack_call(function, arguments, Future)
+        call = pack_call(function, arguments, Future, CALL_AND_REVEAL if is_owned else CALL_PACKED)
         with self._restrict(worker, is_owned):
             future: Future[T] = self._client.submit(*call, key=key, pure=False)
+        return future
+
+    def submit_sealed(
+        self, function: Callable[..., object], *arguments: Any, key: Hashable, worker: str
+    ) -> Future[Sealed]:
+        """Submit a task on federated data whose result must stay with the party too."""
+        call = pack_call(function, arguments, Future, CALL_AND_SEAL)
+        with self._restrict(worker, is_owned=True):
+            future: Future[Sealed] = self._client.submit(*call, key=key, pure=False)
         return future
 
     def add_up(
@@ -125,12 +137,28 @@ class TaskSubmitter:
         key = self.key("sum", next(self._n_sums))
         return self.submit(add, [*own, *below], key=key, worker=worker)
 
-    def persist(
-        self, parts: Sequence[Delayed], worker: str, is_owned: bool = False
-    ) -> list[Future[Any]]:
-        """Persist delayed values on a worker. See `submit` for ``is_owned``."""
-        with self._restrict(worker, is_owned):
+    def persist(self, parts: Sequence[Delayed], worker: str) -> list[Future[Any]]:
+        """Persist delayed values on a worker."""
+        with self._restrict(worker, is_owned=False):
             return list(futures_of(self._client.persist(packed_tasks(parts))))
+
+    def persist_sealed(
+        self, graph: PartyGraph, keys_by_block: Mapping[int, Sequence[DaskKey]], worker: str
+    ) -> dict[DaskKey, Future[Sealed]]:
+        """Load chunks of federated data on a worker of their party, and return them by key.
+
+        The tasks are new in every call, so they never depend on another worker.
+        """
+        renamed: dict[DaskKey, DaskKey] = {}
+        for block, keys in keys_by_block.items():
+            for key in graph.list_needed(keys):
+                renamed.setdefault(key, self.key("load", block, next(self._n_loads)))
+        wanted = [key for keys in keys_by_block.values() for key in keys]
+        with self._restrict(worker, is_owned=True):
+            futures = self._client.get(
+                graph.seal(renamed), [renamed[key] for key in wanted], sync=False
+            )
+        return dict(zip(wanted, futures, strict=True))
 
     def _restrict(self, worker: str, is_owned: bool) -> AbstractContextManager[None]:
         """Return Dask annotations that place a task on ``worker``, overriding the user's own."""

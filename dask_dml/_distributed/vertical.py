@@ -145,9 +145,14 @@ class VerticalBlockManager(BlockManager):
         for part, kept in sorted(self._sums.items()):
             column_block = self._columns.in_block(0)[part]
             arguments = part, self._n_blocks, kept, functions[part]
-            self._values[part] = self._persist(
-                reduce_part, *arguments, name="value", column_block=column_block
+            self._values[part] = self._tasks.submit(
+                reduce_part,
+                *arguments,
+                key=self._tasks.key("value", part, next(self._serial)),
+                worker=self.placed[column_block],
+                is_owned=self._columns.is_owned,
             )
+            self._run_futures.add(self._values[part])
             self._value_workers[part] = self.placed[column_block]
         self._name = name
         self._submitted, self._sums = {}, {}

@@ -18,7 +18,7 @@ from dask_dml._compat.distributed import (
     fetch_workers,
     in_loop,
 )
-from dask_dml._data.parties.federated_dataset import party_worker_addresses
+from dask_dml._data.parties.access import party_worker_addresses
 from dask_dml._distributed.faults.worker_plugins import importer
 from dask_dml._supervision.client import require_synchronous
 from dask_dml._supervision.policy import Restriction

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy, deepcopy
 from dataclasses import dataclass, replace
-from functools import partial, wraps
+from functools import wraps
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
@@ -30,10 +30,10 @@ from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
-from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_arrays import map_rows, mean_of_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
-from dask_dml._data.inputs import Rows, open_rows
+from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.driver import current_driver
@@ -514,9 +514,10 @@ class Estimator(FitsNearWorkers, Storable):
                 features = features.rechunk({1: -1})
             return map_rows(function, features, dtype, width)
 
-        result = self._apply(apply, rows)
-        is_transformed = rows.is_pinned and isinstance(self, RowTransformer) and width
-        return rows.dataset.with_features(result) if is_transformed else result
+        if rows.parties is not None and isinstance(self, RowTransformer) and widths:
+            placement = self._runtime().place(rows.parties)
+            return rows.dataset.with_features(apply(rows.dataset.X), placement)
+        return self._apply(apply, rows)
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: Any, width: int = 0
@@ -533,8 +534,7 @@ class Estimator(FitsNearWorkers, Storable):
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
         features = rows.dataset.X if rows.is_pinned else rows.features(self)
         self._check_width(features.shape[1])
-        keep, result = self._pin_to_parties(rows.X), function(features)
-        return result if keep is None else keep(result)
+        return self._pin_to_parties(function(features), rows.X)
 
     def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
         """Open the input data, and check its feature names against those seen during fit."""
@@ -546,14 +546,16 @@ class Estimator(FitsNearWorkers, Storable):
             self._check_dataset(rows.dataset)
         return rows
 
-    def _pin_to_parties(self, X: Any) -> Callable[[da.Array], da.Array] | None:
-        """Return a function that keeps each chunk of an array with the party that owns its rows.
+    def _pin_to_parties(self, values: Any, X: Any) -> Any:
+        """If X is federated, compute values for its rows at the parties that own those rows."""
+        parties = get_parties(X)
+        return values if parties is None else self._runtime().place(parties).pin(values)
 
-        Returns None unless X is federated data whose rows are split between parties.
-        """
-        if not getattr(X, "block_parties", ()):
-            return None
-        return partial(X.pin_to_parties, self._runtime().site(X.owners))
+    def _average(self, values: Any, weight: Any, X: Any) -> Any:
+        """Return the weighted mean of values for the rows of X, which may be federated."""
+        if (parties := get_parties(X)) is None:
+            return mean_of_rows(values, weight)
+        return self._runtime().place(parties).mean(values, weight)
 
     def _column_names(self) -> tuple[str, ...]:
         """Return the feature names seen during fit, or default names, for use in messages."""

@@ -21,7 +21,7 @@ from dask_dml._base.set_output import RowTransformer, like_rows
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import map_rows, mean_of_rows
+from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -426,8 +426,7 @@ class PCA(_Decomposition):
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        scores, keep = self.score_samples(X), self._pin_to_parties(open_rows(X).X)
-        return float(scores.mean() if keep is None else mean_of_rows(scores, None, keep))
+        return float(self._average(self.score_samples(X), None, X))
 
     @property
     def _max_iter(self) -> int:

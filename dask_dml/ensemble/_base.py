@@ -429,7 +429,7 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        open_rows(X).refuse_pinned(f"{type(self).__name__}.score")
+        open_rows(X).require_poolable(f"{type(self).__name__}.score")
         metric = accuracy_score if is_classifier(self) else r2_score
         return float(metric(y, predict(Rows(X)), sample_weight=weight))
 

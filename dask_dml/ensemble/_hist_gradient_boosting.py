@@ -413,7 +413,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         self, rows: Rows, binner: Binner, encoder: EncodeTarget, summary: DataSummary
     ) -> tuple[Block, ...]:
         """Load and check the validation set, keeping only the binned form of its features."""
-        rows.refuse_pinned("X_val")
+        rows.require_poolable("X_val")
         try:
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             raw = replace(opened, offset=rows.offset).source(self)

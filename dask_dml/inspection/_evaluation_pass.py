@@ -207,7 +207,7 @@ def run_test_pass(
     steps, names, plan = FittedSteps(model), _get_column_names(opened), Plan()
     test = partial(_test_part, steps, names)
     outcomes: list[Any]
-    if hasattr(opened.dataset, "owners"):
+    if opened.is_pinned:
         # In federated data, the features must stay with their parties. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
         scored = score_rows(model, opened.dataset, y, sample_weight)

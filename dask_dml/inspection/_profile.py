@@ -27,7 +27,6 @@ from dask_dml._matrix.statistics import (
 )
 from dask_dml._utils.display import Printed
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._column_plots import plot_columns
 from dask_dml.inspection._effects import (
     COHEN,
@@ -214,7 +213,7 @@ def profile(data: Any) -> Profile:
     DataError
         If the data is not 2-D, is empty or has duplicate column names, or an array is not numeric.
     IncompatibleError
-        If the dataset is federated, that is, joined from the stores of several parties.
+        If the dataset was opened with ``owners=``, so that its rows must stay with their parties.
     StoreError
         If there is no dataset at the given location.
 
@@ -248,14 +247,7 @@ def profile(data: Any) -> Profile:
         columns = summarise(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)
-    owners = getattr(dataset, "owners", ())
-    if hasattr(dataset, "parts") or any(owner.is_pinned for owner in owners):
-        raise IncompatibleError(
-            "a profile contains values of individual rows, which must not leave their party: "
-            f"profile the store of each of {', '.join(repr(owner.name) for owner in owners)} "
-            "locally, with profile(owner.dataset)"
-        )
-    features = summarise(dataset.X, dataset.feature_names)
+    features = summarise(rows.collections("profile").X, dataset.feature_names)
     response = counts = None
     y, classes = dataset.y, dataset.classes
     if y is not None and classes is not None:

@@ -17,7 +17,7 @@ from sklearn.exceptions import ConvergenceWarning
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.persistence import Ownership
 from dask_dml._data.block_source import Source
-from dask_dml._data.dask_arrays import mean_of_rows
+from dask_dml._data.compute import compute_number
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
@@ -455,8 +455,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
-            keep = self._pin_to_parties(X)
-            return self._compute_score(X, mean_of_rows(self.predict(X) == y, weight, keep))
+            return compute_number(self._average(self.predict(X) == y, weight, X))
         return float(ClassifierMixin.score(self, X, y, weight))
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:

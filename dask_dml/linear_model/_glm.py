@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, Self
 import dask.array as da
 import numpy as np
 
-from dask_dml._data.dask_arrays import mean_of_rows
+from dask_dml._data.compute import compute_number
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._loss import losses
@@ -135,8 +135,8 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         """
         X, y, _ = self._rows_to_score(X, y, None)
         half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
-        mean = mean_of_rows(half_deviances, None, self._pin_to_parties(X))
-        return 2.0 * len(half_deviances) * self._compute_score(X, mean)
+        mean = self._average(half_deviances, None, X)
+        return 2.0 * len(half_deviances) * compute_number(mean)
 
 
 @with_parameters
@@ -317,8 +317,7 @@ class HuberRegressor(SolverParameters, LinearRegressor):
         super().fit(X, y, sample_weight)
         X, y, _ = self._rows_to_score(X, y, None)
         outliers = abs(y - self.predict(X)) > self.epsilon * self.scale_
-        keep = self._pin_to_parties(X)
-        self.outliers_ = outliers if keep is None else keep(outliers)
+        self.outliers_ = self._pin_to_parties(outliers, X)
         return self
 
     def _formulate(self, summary: DataSummary) -> WidthProblem:

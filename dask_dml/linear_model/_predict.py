@@ -21,9 +21,9 @@ from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
-from dask_dml._data.compute import run
+from dask_dml._data.compute import compute_number
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import LazyRows, map_rows, mark_federated, mean_of_rows
+from dask_dml._data.dask_arrays import LazyRows, map_rows
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
@@ -110,11 +110,15 @@ class FittedLinearModel(Estimator):
             return self._apply(predict, rows)
         # Each party computes the partial raw predictions for its columns on its own workers. They
         # are then summed on the workers of the party that holds the target.
-        site, owners = self._runtime().site(rows.dataset.owners), rows.dataset.owners
-        by_party = zip(owners, multiply(rows.dataset.parts), strict=True)
-        contributions = [site.pin(owner.name, part) for owner, part in by_party]
-        joined = _join_contributions(contributions, add, dtype, across)
-        return mark_federated(site.pin(rows.dataset.target_party.name, joined))
+        contributions = multiply(rows.dataset.parts)
+        if rows.parties is None:
+            return _join_contributions(contributions, add, dtype, across)
+        placement = self._runtime().place(rows.parties)
+        contributions = [
+            placement.reader.pin(part, [party] * part.numblocks[0])
+            for party, part in zip(rows.parties.names, contributions, strict=True)
+        ]
+        return placement.pin(_join_contributions(contributions, add, dtype, across))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -155,12 +159,6 @@ class FittedLinearModel(Estimator):
             y = y.astype(np.float64)  # the target may have an object or string dtype
         return X, y, weight
 
-    def _compute_score(self, X: Any, score: da.Array) -> float:
-        """Compute a lazy score. For federated data, this runs at the party that holds y."""
-        if isinstance(X, OwnedDataset):
-            score = self._runtime().site(X.owners).pin(X.target_party.name, score)
-        return float(run([score], is_local=False)[0])
-
     def _explained_deviance(
         self, X: Any, y: Any, weight: Any, deviance: Callable[[Any, Any], Any]
     ) -> float:
@@ -171,12 +169,12 @@ class FittedLinearModel(Estimator):
         """
         predicted = self.predict(X)
         y = y[:, None] if y.ndim < predicted.ndim else y
-        mean = partial(mean_of_rows, weight=weight, keep=self._pin_to_parties(X))
+        mean = partial(self._average, weight=weight, X=X)
         constant = mean(y) + 0.0 * predicted
         residual, null = (mean(deviance(y, each)) for each in (predicted, constant))
         exact = da.where(residual > 0.0, 0.0, 1.0)
         explained = da.where(null > 0.0, 1.0 - residual / da.where(null > 0.0, null, 1.0), exact)
-        return self._compute_score(X, explained.mean())
+        return compute_number(explained.mean())
 
     def summary(self, level: float = 0.95) -> Summary:
         """Compute standard errors, p-values and confidence intervals for the coefficients.

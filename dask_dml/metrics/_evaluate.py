@@ -5,14 +5,16 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
 
+from dask_dml._base.runtime import default_runtime, get_runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.parties.join import JoinedRows
+from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns, reduce_columns
@@ -62,8 +64,7 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
     """
     rows = open_rows(X, y, sample_weight)
     columns = _open_scores(model, rows)
-    # The scores of federated data come to this process, so that no other worker gets to see them.
-    if hasattr(rows.dataset, "owners") or not can_reduce(columns):
+    if not can_reduce(columns):
         return compute_metrics(model, _collect_scores(model, columns))
     totals = reduce_columns(columns, partial(sum_metrics, classes=get_classes(model)))
     return _finish(model, totals)
@@ -78,13 +79,21 @@ def score_rows(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> 
 
 
 def _open_scores(model: Any, rows: Rows) -> dict[str, Any]:
-    # In federated learning, evaluation must not take private rows away from their parties. This
-    # only matters if the data is split by rows (`JoinedRows`). Parties that split it by columns
-    # already share their predictions and labels.
-    if isinstance(rows.dataset, JoinedRows):
-        rows.refuse_pinned("an evaluation")
+    # Parties that split the data by columns already share their predictions and labels.
+    if not isinstance(rows.dataset, OwnedDataset):
+        rows.require_poolable("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
-    scores, predicted_labels = compute_scores(model, rows.X), predict_labels(model, rows.X)
+    scores = compute_scores(model, rows.X)
+    predicted_labels = predict_labels(model, rows.X)
+    if rows.parties is not None:
+        # Everything comes straight to this process, so that no other party gets to see it.
+        placement = (get_runtime(model) or default_runtime()).place(rows.parties)
+        read = partial(placement.reader.read, rows.dataset.target_party.name)
+        y = read(y) if isinstance(y, da.Array) else y
+        sample_weight = (
+            read(sample_weight) if isinstance(sample_weight, da.Array) else sample_weight
+        )
+        scores = placement.pin(scores)
     return open_columns(
         y=y, scores=scores, sample_weight=sample_weight, predicted_labels=predicted_labels
     )

@@ -30,8 +30,9 @@ from numpy.typing import NDArray
 
 from dask_dml._data.compute import REDUCTION_FAN_IN, run
 from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
-from dask_dml._data.dask_arrays import delayed_chunks, is_federated, known_lengths
+from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._data.dtypes import plain_values
+from dask_dml._data.parties.results import is_federated
 from dask_dml.errors import DataError
 
 # `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.

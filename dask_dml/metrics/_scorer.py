@@ -24,6 +24,7 @@ from dask_dml._compat.sklearn import (
     with_scorers,
 )
 from dask_dml._data.conversion import compute_columns, compute_known_columns
+from dask_dml._data.parties.results import refuse_party_results
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.metrics._plan import (
     GraphPlan,
@@ -58,6 +59,8 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
         if len(given) == 2 and can_reduce(columns):
             return _reduce_metric(Metric(metric, [*given], options), columns, compute)
         if not compute:
+            for name, values in columns.items():
+                refuse_party_results(values, name)
             return _as_array(delayed(metric)(*args, **kwargs), columns, options)
         return metric(**data | compute_known_columns(**columns), **options)
 

@@ -57,14 +57,11 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
     It is held in memory if it fits, and in temporary files otherwise.
     """
     rows = open_rows(X)
-    rows.refuse_pinned("splitting into folds")
+    rows.require_poolable("splitting into folds")
     dataset = rows.dataset
     with ExitStack() as files:
         if dataset is None:
             yield _cache_collections([X, *aligned], files)
-        # Federated data must stay with its parties, so it is not cached.
-        elif hasattr(dataset, "owners"):
-            yield [dataset, *aligned]
         else:
             names = [n for n in ("X", "y", "sample_weight") if getattr(dataset, n) is not None]
             cached = _cache_collections(
@@ -281,11 +278,7 @@ class ReplicatedResults:
 def _hash_data(*data: Any) -> str:
     """Return a hash of the contents of X, y and the fit parameters."""
     dataset = open_rows(data[0]).dataset
-    # This process may not be allowed to read a federated dataset. Such a dataset is therefore
-    # identified by its URL and feature names, rather than by a hash of its contents.
-    if hasattr(dataset, "owners"):
-        data = dataset.url, dataset.feature_names, *data[1:]
-    elif dataset is not None:
+    if dataset is not None:
         data = dataset.X, dataset.y, dataset.sample_weight, *data[1:]
     parts = [part for v in data if is_dask_collection(v) for part in _to_parts(v).ravel()]
     tasks = [delayed(tokenize, pure=False)(part) for part in parts]

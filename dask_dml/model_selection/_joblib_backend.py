@@ -467,7 +467,6 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
         score_weight = own_weight
     if (
         options["return_train_score"]
-        or hasattr(first.X, "owners")  # in a federated dataset, the targets are private
         or not {*fit_params} <= {weight_name}
         or not {*(options["score_params"] or {})} <= {"sample_weight"}
         or (score_weight is not None and score_weight is not weight)

@@ -82,7 +82,7 @@ def _open_data(
         if stays_lazy:
             X, y, *metadata = stack.enter_context(cache_data(X, y, *metadata))
             params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
-        if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+        if rows.dataset is not None:
             X, y = rows.dataset, rows.dataset.y if y is None else y
             params = route_weights(estimator, X.sample_weight, params)
         if not stays_lazy:
@@ -145,7 +145,7 @@ class _Search(FitsNearWorkers):
         """Score the best estimator with `scoring`; `params` is metadata for the scorer."""
         rows, search = open_rows(X), copy(self)
         if rows.is_lazy and hasattr(self, "best_estimator_"):
-            if rows.dataset is not None and not hasattr(rows.dataset, "owners"):
+            if rows.dataset is not None:
                 X, y = rows.dataset, rows.dataset.y if y is None else y
             if not takes_lazy_data(self.best_estimator_):
                 X, y, *metadata = to_memory(X, y, *params.values())

@@ -31,7 +31,7 @@ from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
-from dask_dml._data.indexing import DatasetView, take_partitions
+from dask_dml._data.indexing import DatasetRows, DatasetView, take_partitions
 from dask_dml._data.inputs import open_rows
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
@@ -166,9 +166,9 @@ def _open(data: Any) -> Any:
     if is_dask_frame(data):
         return data
     opened = open_rows(data, argument="arrays", reads_files=True).X
-    if isinstance(opened, DatasetView) and hasattr(opened, "owners"):
+    if isinstance(opened, DatasetView) and not isinstance(opened, DatasetRows):
         raise IncompatibleError(
-            f"train_test_split cannot split {opened.url}, whose rows must stay with their parties: "
+            f"train_test_split cannot split {opened.url}, which joins the stores of parties: "
             "let the parties write separate stores for training and testing, and open each set "
             "with open_dataset"
         )

@@ -74,14 +74,9 @@ def open_table(X: Any) -> Any:
     if isinstance(X, FrameEncoding):
         return X
     rows = open_rows(X, reads_files=True)
-    X, dataset, lengths = rows.X, rows.dataset, None
-    if dataset is not None:
-        if hasattr(dataset, "owners"):
-            raise IncompatibleError(
-                f"the rows of {dataset.url} must stay with their parties (owners=): transform "
-                "each party's table before write_dataset or ingest"
-            )
-        X = dataset.X
+    X = rows.collections("preprocessing").X
+    dataset = rows.dataset
+    lengths = None
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
     if isinstance(X, da.Array):

@@ -151,8 +151,9 @@ def test_the_rows_of_parties_are_not_loaded_for_another_library(tmp_path):
     stores = [tmp_path / name for name in ("north.zarr", "south.zarr")]
     for store in stores:
         dml.write_dataset(store, TABLE[["a"]], TABLE["y"])
+    owned = dml.open_dataset(stores, join="rows", owners=["north", "south"])
     with pytest.raises(IncompatibleError, match="stay with their parties"):
-        cross_validate(sklearn.linear_model.Ridge(), dml.open_dataset(stores, join="rows"))
+        cross_validate(sklearn.linear_model.Ridge(), owned)
 
 
 @pytest.mark.slow

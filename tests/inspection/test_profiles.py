@@ -373,8 +373,8 @@ class TestOwners:
         assert found.target is None
 
     def test_joined_stores_are_refused_by_name(self, stores):
-        joined = dml.open_dataset(list(stores), join="id")
-        with pytest.raises(IncompatibleError, match="each of 'bank', 'shop' locally"):
+        joined = dml.open_dataset(list(stores), join="id", owners=["bank", "shop"])
+        with pytest.raises(IncompatibleError, match="'bank', 'shop' must stay with their parties"):
             dml.profile(joined)
         assert dml.profile(joined.owners[0].dataset).n_rows == N_ROWS
 

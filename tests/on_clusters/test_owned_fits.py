@@ -88,6 +88,12 @@ def owned(stores, target, owners=OWNERS):
     return dml.open_dataset(stores[target], join="id", owners=owners)
 
 
+@pytest.fixture(scope="module")
+def without_cluster(stores):
+    """The binary dataset, opened before a test has its client, so that this process may read it."""
+    return owned(stores, "two")
+
+
 def joined(stores, target):
     dataset = dml.open_dataset(stores[target], join="id")
     return dataset.X.compute(scheduler="sync"), dataset.y.compute(scheduler="sync")
@@ -162,7 +168,7 @@ def test_no_row_leaves_its_owner(client, stores, observers, received, solver):
         first += width
     # Rows that do leave would have been seen.
     received.clear()
-    values = dataset.parts[0].compute()
+    values = dml.open_dataset(stores["two"][0]).X.compute()
     assert seen_of(values[:5].ravel(), received) == values[:5].size
 
 
@@ -183,7 +189,7 @@ def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, store
 )
 @pytest.mark.sampled_in_ci(1)
 def test_a_lost_worker_of_an_owner_changes_no_bit(
-    client, owned_cluster, stores, local, same_bits, on_round, solver, lost
+    client, owned_cluster, stores, without_cluster, local, same_bits, on_round, solver, lost
 ):
     """The bank has another worker; the fit waits until the shop's nanny has started one."""
     nanny = owned_cluster.workers[lost]
@@ -191,14 +197,14 @@ def test_a_lost_worker_of_an_owner_changes_no_bit(
     model = LogisticRegression(solver=solver, callbacks=[killing])
     fitted = model.fit(owned(stores, "two"))
     assert killing.done
-    here = LogisticRegression(solver=solver, runtime=local).fit(owned(stores, "two"))
+    here = LogisticRegression(solver=solver, runtime=local).fit(without_cluster)
     same_bits(fitted, here)
     assert "worker-lost" in set(fitted.faults_["kind"])
 
 
 @pytest.mark.exhaustive
 def test_a_fit_waits_for_a_lost_owner_and_continues_when_called_again(
-    stores, local, same_bits, tmp_path, on_round, no_collector, until
+    stores, without_cluster, local, same_bits, tmp_path, on_round, no_collector, until
 ):
     workers = {owner: {"resources": {owner: 1}} for owner in OWNERS}
     with start_cluster(workers) as cluster, Client(cluster) as client:
@@ -223,7 +229,7 @@ def test_a_fit_waits_for_a_lost_owner_and_continues_when_called_again(
         cluster.sync(cluster._correct_state)
         until(lambda: len(workers_of(client)) == 3, "it is back")
         fitted = model.set_params(callbacks=()).fit(dataset)
-    whole = LogisticRegression(solver="lbfgs", tol=1e-12, runtime=local).fit(dataset)
+    whole = LogisticRegression(solver="lbfgs", tol=1e-12, runtime=local).fit(without_cluster)
     np.testing.assert_array_equal(fitted.coef_, whole.coef_)
 
 

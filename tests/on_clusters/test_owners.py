@@ -15,6 +15,7 @@ from zarr.storage import LocalStore, MemoryStore
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, CorruptChunkError, DataError, NoWorkersError, StoreError
+from dask_dml.linear_model import Ridge
 
 N = 60
 RNG = np.random.default_rng(1)
@@ -85,14 +86,14 @@ HOME = ["~/data.zarr", "~/data.zarr"]  # which each worker finds at a place of i
 @pytest.mark.slow
 @pytest.mark.usefixtures("blind")
 @pytest.mark.parametrize("key", [None, "secret"])
-def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, monkeypatch, key):
+def test_owners_workers_alone_read_what_is_needed_to_match_rows(client, key):
     joined = dml.open_dataset(HOME, join="id", owners=["bank", "shop"], key=key)
     assert joined.alignment["matched"].tolist() == [N, N]
     assert joined.alignment["reordered"].tolist() == [False, True]
     assert all(owner.is_pinned for owner in joined.owners)
-    monkeypatch.undo()
-    np.testing.assert_array_equal(joined.X.compute(scheduler="synchronous"), X)
-    np.testing.assert_array_equal(joined.y.compute(scheduler="synchronous"), Y)
+    model = Ridge(runtime=dml.Runtime(client="local")).fit(X, Y).set_params(runtime=None)
+    np.testing.assert_allclose(model.predict(joined), model.predict(X))
+    assert model.score(joined) == pytest.approx(model.score(X, Y))
 
 
 @pytest.mark.slow

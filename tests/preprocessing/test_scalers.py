@@ -106,7 +106,9 @@ def test_data_stay_with_their_owners(tmp_path):
     for store in stores:
         dml.write_dataset(store, VISITS[["amount"]], VISITS["items"])
     with pytest.raises(IncompatibleError, match="must stay with their parties"):
-        StandardScaler().fit(dml.open_dataset(stores, join="rows"))
+        StandardScaler().fit(dml.open_dataset(stores, join="rows", owners=["north", "south"]))
+    pooled = StandardScaler().fit(dml.open_dataset(stores, join="rows"))
+    assert pooled.mean_ == pytest.approx(VISITS["amount"].mean())
 
 
 @pytest.mark.slow

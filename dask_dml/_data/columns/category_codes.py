@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
+from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._data.columns.encoders import FEW_ROWS, NamedBlock
 from dask_dml._data.conversion import is_frame
@@ -86,7 +87,7 @@ def _get_categories(X: Any) -> Mapping[str, Sequence[Any]]:
 
     X may also be a selection of a dataset's rows. Any other input gives an empty dict.
     """
-    if not hasattr(X, "feature_names") or hasattr(X, "owners"):
+    if not isinstance(X, BaseDataset):
         return {}
     return getattr(getattr(X, "dataset", X), "categories", {})
 
@@ -152,7 +153,7 @@ class FrameCategories:
             return self._encode_dataset(X)
         if isinstance(X, NamedBlock):
             X = as_table(X, [*X.columns])
-        if is_dask_collection(X) or hasattr(X, "feature_names"):
+        if is_dask_collection(X) or isinstance(X, BaseDataset):
             raise DataError(
                 f"X is a {type(X).__name__}, but the model was fitted on a table with categorical "
                 "columns: pass a DataFrame with the same columns as in fit"

@@ -5,12 +5,12 @@ The module `join` opens the stores and matches their rows by id.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import dask.array as da
 
+from dask_dml._data.base_dataset import Parties
 from dask_dml._data.chunking import Layout, as_html
 from dask_dml._data.indexing import DatasetView
 from dask_dml.errors import DataError
@@ -21,35 +21,6 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from dask_dml._data.dataset import Dataset
-
-# Characters that may separate a party's name from the rest of a worker's name, as in "bank-0".
-NAME_SEPARATORS = ("-", "_", ".", "/")
-
-
-def party_worker_addresses(party: str, workers: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return the addresses of a party's workers, given the scheduler's information on all workers.
-
-    A party's workers are those that provide a Dask resource with its name. If there are none, they
-    are the workers named after the party: ``bank``, ``bank-0``, ``bank_0``, ``bank.0`` or
-    ``bank/0``.
-
-    Examples
-    --------
-    >>> party_worker_addresses("bank", {"tcp://a": {"name": "bank-0"}, "tcp://b": {"name": "b"}})
-    ['tcp://a']
-    """
-    by_resource = [
-        address
-        for address, worker in workers.items()
-        if (worker.get("resources") or {}).get(party, 0) > 0
-    ]
-    if by_resource:
-        return by_resource
-    names = {address: str(worker.get("name", "")) for address, worker in workers.items()}
-    prefixes = tuple(party + separator for separator in NAME_SEPARATORS)
-    return [
-        address for address, name in names.items() if name == party or name.startswith(prefixes)
-    ]
 
 
 @dataclass(frozen=True)
@@ -80,7 +51,8 @@ class OwnedDataset(DatasetView):
         The matched rows of each party, with the row chunks of the grid and a single column chunk.
         Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
     X : dask array of shape (n_rows, n_columns)
-        The columns of all parties. Computing this array moves data off the parties' workers.
+        The columns of all parties. If the dataset was opened with ``owners=`` on a cluster,
+        computing ``X``, ``parts``, ``y`` or ``sample_weight`` raises `IncompatibleError`.
     y, sample_weight, ids, layout, grid, feature_names, target, classes
         See `Dataset`. The weights come from the party that holds the target. ``ids`` is None if the
         rows were matched by hashed ids. Default feature names (x0, x1, ...) are renumbered so that
@@ -124,6 +96,21 @@ class OwnedDataset(DatasetView):
         """The party that holds the target."""
         return next(party for party in self.owners if party.holds_target)
 
+    @property
+    def parties(self) -> Parties | None:
+        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
+        if not self.target_party.is_pinned:
+            return None
+        names = tuple(party.name for party in self.owners)
+        return Parties(names, by_chunk=(self.target_party.name,) * len(self.grid.row_chunks))
+
+    @property
+    def column_block_nbytes(self) -> tuple[float, ...]:
+        """The in-memory size of each party's part of each row chunk, in row-major order."""
+        datasets = [party.dataset for party in self.owners]
+        row_nbytes = [sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets]
+        return tuple(n_rows * nbytes for n_rows in self.grid.row_chunks for nbytes in row_nbytes)
+
     def __repr__(self) -> str:
         shape, blocks, target = self._facts().values()
         owners = ", ".join(repr(party.name) for party in self.owners)
@@ -153,16 +140,6 @@ class OwnedDataset(DatasetView):
     def __dask_tokenize__(self) -> tuple[Any, ...]:
         stores = [(party.name, party.dataset) for party in self.owners]
         return "dask_dml.OwnedDataset", stores, self.target_party.name, self.ids is None
-
-
-class TransformedRows(da.Array):
-    """A dask array of transformed federated data that remembers which party owns each row.
-
-    ``joined`` is a federated dataset (`JoinedRows`) that has this array as its features. The next
-    pipeline step uses that dataset to keep each party's rows on the party's own workers.
-    """
-
-    joined: DatasetView
 
 
 def require_target(dataset: Dataset | DatasetView) -> da.Array:

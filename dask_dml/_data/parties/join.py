@@ -11,24 +11,27 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count, pairwise
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.base_dataset import Parties
+from dask_dml._data.block_source import needs_cluster
 from dask_dml._data.chunking import BlockGrid, Layout
-from dask_dml._data.dask_arrays import mark_federated
+from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import DatasetView, choose_row_chunks, select_rows
+from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
-    NAME_SEPARATORS,
     OwnedDataset,
     Party,
-    TransformedRows,
     require_target,
 )
+from dask_dml._data.parties.results import PartyArray, Placement, TransformedRows
 from dask_dml._data.zarr.locations import options_of, resolve_location
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -60,8 +63,14 @@ class PartyReader:
         """Call a function in one of the party's processes."""
         return function(*arguments)
 
-    def pin(self, party: str, array: da.Array) -> da.Array:
-        """Return the array unchanged. Subclasses keep its blocks on the party's workers."""
+    def read(self, party: str, array: da.Array) -> NDArray[Any]:
+        """Fetch an array from a party, without leaving it anywhere that Dask could copy it from."""
+        if needs_cluster(dict(array.dask)):  # The user has put these values on the cluster.
+            return compute_columns(values=array)["values"]
+        return self.run(party, methodcaller("compute", scheduler="synchronous"), array)
+
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        """Return the array unchanged. Subclasses compute each row chunk at the party given."""
         return array
 
 
@@ -161,6 +170,10 @@ def join_stores(
     edges = np.cumsum([0, *widths]).tolist()
     parts = tuple(each.X for each in selected)
     row_nbytes = sum(sum(each.block_nbytes) / each.n_rows for each in datasets.values())
+    matched_ids = target_rows.ids if secret is None else None
+    if matched_ids is not None and reader.is_pinned:
+        # The client has seen these ids, and needs them to tell whose predictions it gets.
+        matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (first,) * len(row_chunks)))
     return OwnedDataset(
         X=da.concatenate(parts, axis=1),
         owners=tuple(
@@ -170,7 +183,7 @@ def join_stores(
         parts=parts,
         y=require_target(target_rows),
         sample_weight=target_rows.sample_weight,
-        ids=None if secret is not None else target_rows.ids,
+        ids=matched_ids,
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
         feature_names=names,
@@ -357,8 +370,8 @@ class JoinedRows(DatasetView):
     """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
-    ordered as in the first store. Note that computing ``X``, ``y``, ``sample_weight`` or ``ids``
-    copies the rows from the parties' workers to the calling process.
+    ordered as in the first store. If it was opened with ``owners=`` on a cluster, computing ``X``,
+    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`.
 
     Attributes
     ----------
@@ -387,33 +400,20 @@ class JoinedRows(DatasetView):
     layout: Layout = "horizontal"
 
     @property
-    def block_parties(self) -> tuple[str, ...]:
-        """The party that owns each block of rows; empty if any worker may read any row."""
-        if not self.is_pinned:
-            return ()
-        return tuple(o.name for o in self.owners for _ in o.dataset.grid.row_chunks)
+    def parties(self) -> Parties | None:
+        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
+        if not self.owners[0].is_pinned:
+            return None
+        names = tuple(party.name for party in self.owners)
+        by_chunk = tuple(party.name for party in self.owners for _ in party.dataset.grid.row_chunks)
+        return Parties(names, by_chunk)
 
-    @property
-    def is_pinned(self) -> bool:
-        """Whether each party's rows must stay on its own workers."""
-        return any(party.is_pinned for party in self.owners)
-
-    def pin_to_parties(self, reader: PartyReader, blocks: da.Array) -> da.Array:
-        """Compute and keep each chunk of ``blocks`` on the workers of the party that owns its rows.
-
-        ``blocks`` must have one chunk for each block of rows in this dataset.
-        """
-        edges = np.cumsum([0, *(len(party.dataset.grid.row_chunks) for party in self.owners)])
-        pairs = zip(self.owners, pairwise(edges.tolist()), strict=True)
-        parts = [reader.pin(party.name, blocks.blocks[slice(*rows)]) for party, rows in pairs]
-        return mark_federated(da.concatenate(parts))
-
-    def with_features(self, X: da.Array) -> TransformedRows:
+    def with_features(self, X: da.Array, placement: Placement) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.
 
         ``X`` holds dense features that were computed from this dataset, such as by a transformer.
         """
-        marked = TransformedRows(X.dask, X.name, X.chunks, meta=X._meta)
+        marked = TransformedRows.wrap(X, placement)
         row_chunks, n_columns = self.grid.row_chunks, X.shape[1]
         marked.joined = replace(
             self,

@@ -40,6 +40,7 @@ from dask_dml._compat.zarr import sync
 from dask_dml._data.chunking import MAX_CHUNK_BYTES, chunk_region
 from dask_dml._data.zarr.locations import METADATA_FILES, StoreLocation, is_version, list_names
 from dask_dml._data.zarr.overwrite import is_ours, iter_array_paths
+from dask_dml._data.zarr.owned_store import OwnedStore
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
@@ -252,6 +253,12 @@ def _read_metadata(store: Store, name: str) -> tuple[memoryview, int]:
     return content, int(google_crc32c.value(bytes(content)))
 
 
+def lock_array(array: ZarrArray, party: str) -> ZarrArray:
+    """Return the same array in an `OwnedStore`, so that only ``party`` can read its chunks."""
+    path = StorePath(OwnedStore(array.store, party), array.path)
+    return zarr.Array.from_dict(path, array.metadata.to_dict())
+
+
 def read_whole(array: ZarrArray) -> NDArray[Any]:
     """Read all chunks of an array; see `read_chunk`."""
     out = np.empty(array.shape, dtype=object if array.dtype.kind == "T" else array.dtype)
@@ -265,11 +272,13 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
     """Read one chunk of an array, verify its checksum and decode it.
 
     The result may be read-only, and strings are returned as Python objects. Raises
-    CorruptChunkError if the chunk is missing or has changed since it was written.
+    CorruptChunkError if the chunk is missing or has changed since it was written, and
+    IncompatibleError if it belongs to a party and the caller may not read it.
     """
     key = array.metadata.encode_chunk_key(block_id)
+    store = array.store.unlock() if isinstance(array.store, OwnedStore) else array.store
     try:
-        values = _decode(array, read_file(array.store, f"{array.path}/{key}"))
+        values = _decode(array, read_file(store, f"{array.path}/{key}"))
     except FileNotFoundError as error:
         cause: Exception = error
         problem = "is missing"
@@ -283,7 +292,7 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
     top_group, _, inner = array.path.partition("/")
     name = inner if is_version(top_group) else array.path
     raise CorruptChunkError(
-        f"{StoreLocation(array.store).url}: chunk {key} of array {name!r} {problem}. {remedy} "
+        f"{StoreLocation(store).url}: chunk {key} of array {name!r} {problem}. {remedy} "
         "it from a copy, or write the store again"
     ) from cause
 

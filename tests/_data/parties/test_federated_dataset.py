@@ -14,7 +14,7 @@ from zarr.storage import MemoryStore
 
 import dask_dml as dml
 from dask_dml import ingest, write_dataset
-from dask_dml._data.parties.federated_dataset import party_worker_addresses
+from dask_dml._data.parties.access import party_worker_addresses
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 

@@ -1,0 +1,131 @@
+"""Per-row results of federated data, which parties compute and only the client puts together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Self
+
+import dask
+import dask.array as da
+import numpy as np
+from dask.highlevelgraph import HighLevelGraph
+from dask.typing import Graph
+from numpy.typing import NDArray
+
+from dask_dml._data.block_source import needs_cluster
+from dask_dml._data.dask_arrays import with_whole_samples
+from dask_dml._data.indexing import DatasetView
+from dask_dml._supervision.scope import using_cluster
+from dask_dml.errors import IncompatibleError
+
+if TYPE_CHECKING:
+    from dask_dml._data.parties.join import PartyReader
+
+# An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
+_MARK = "dml-federated"
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Computes arrays with one row per sample on the workers of the parties that own the rows."""
+
+    reader: PartyReader
+    chunk_parties: tuple[str, ...]  # the party of each row chunk
+
+    def pin(self, array: da.Array) -> PartyArray:
+        """Compute and keep each chunk on its party's workers. Dask may copy it from there."""
+        return PartyArray.wrap(self.reader.pin(array, self.chunk_parties), self)
+
+    def mean(self, values: da.Array, weight: da.Array | None) -> NDArray[np.float64]:
+        """Like `mean_of_rows`, but only the sum of each chunk leaves its party, for the client."""
+        if weight is None:
+            return self._sum(values) / len(values)
+        return self._sum((values.T * weight).T) / self._sum(weight)
+
+    def _sum(self, values: da.Array) -> NDArray[np.float64]:
+        chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
+        sums = values.map_blocks(np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=chunks)
+        return np.asarray(PartyArray.wrap(sums, self).compute().sum(axis=0))
+
+
+class PartyArray(da.Array):
+    """A dask array whose chunks belong to parties, and are concatenated in the client.
+
+    Dask itself would concatenate them in a task, on the worker of an arbitrary party.
+    """
+
+    placement: Placement
+
+    @classmethod
+    def wrap(cls, array: da.Array, placement: Placement) -> Self:
+        """Return the same array as an instance of this class."""
+        graph = HighLevelGraph.merge(array.dask, HighLevelGraph({_MARK: {}}, {_MARK: set()}))
+        wrapped = cls(graph, array.name, array.chunks, meta=array._meta)
+        wrapped.placement = placement
+        return wrapped
+
+    def compute(self, **kwargs: Any) -> NDArray[Any]:
+        """Fetch the chunks from the parties' workers, and concatenate them in this process."""
+        with using_cluster():
+            chunks = self.placement.pin(self).to_delayed(optimize_graph=False).ravel()
+            return np.concatenate(dask.compute(*chunks, **kwargs))
+
+    def persist(self, **kwargs: Any) -> Any:
+        """Compute and keep the chunks on the parties' workers."""
+        return da.Array.persist(self.placement.pin(self), **kwargs)
+
+    def __dask_postpersist__(self) -> tuple[Callable[..., PartyArray], tuple[()]]:
+        rebuild, arguments = super().__dask_postpersist__()
+
+        def rebuild_wrapped(graph: Graph, rename: Mapping[str, str] | None = None) -> PartyArray:
+            return PartyArray.wrap(rebuild(graph, *arguments, rename=rename), self.placement)
+
+        return rebuild_wrapped, ()
+
+    def __getitem__(self, index: Any) -> Any:
+        """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties."""
+        selected = super().__getitem__(index)
+        rows = index[0] if isinstance(index, tuple) and index else index
+        if selected is self or not isinstance(rows, slice) or not all(selected.chunks[0]):
+            return selected
+        positions = range(len(self))[rows]
+        last_rows = [positions[end - 1] for end in np.cumsum(selected.chunks[0])]
+        origins = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
+        parties = tuple(self.placement.chunk_parties[chunk] for chunk in origins)
+        placement = Placement(self.placement.reader, parties)
+        selected = with_whole_samples(selected)
+        return (
+            placement.pin(selected)
+            if is_held_by_parties(self)
+            else PartyArray.wrap(selected, placement)
+        )
+
+
+class TransformedRows(PartyArray):
+    """Transformed features of federated data, which are as private as the original ones.
+
+    Nothing is computed in advance. ``joined`` is a federated dataset that has this array as its
+    features, from which the next step of a pipeline loads sealed blocks.
+    """
+
+    joined: DatasetView
+
+
+def is_federated(values: object) -> bool:
+    """Whether the values are a `PartyArray`, or a dask array that is derived from one."""
+    return isinstance(values, da.Array) and _MARK in values.dask.layers
+
+
+def is_held_by_parties(array: da.Array) -> bool:
+    """Whether an array is derived from results that are on the workers of parties."""
+    return is_federated(array) and needs_cluster(dict(array.dask))
+
+
+def refuse_party_results(values: object, argument: str) -> None:
+    """Raise IncompatibleError if ordinary tasks on the values would take them to other parties."""
+    if isinstance(values, da.Array) and is_held_by_parties(values):
+        raise IncompatibleError(
+            f"{argument} holds results for the rows of parties, which this call could send to "
+            "another party's workers: fetch them with compute(), and use them in this process"
+        )
