@@ -17,6 +17,7 @@ from __future__ import annotations
 import itertools
 import statistics
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -265,8 +266,20 @@ class BlockManager:
             )
             self._run_futures.update(futures.values())
             self._set_data(assigned, self._inputs | futures)
+            self._trim_chunks(assigned)
         for column_block in column_blocks:
             self._repeat_steps(column_block)
+
+    def _trim_chunks(self, loaded: Sequence[int]) -> None:
+        """Keep only the rows of the ``loaded`` column blocks, if their chunks hold others too."""
+        others = set(range(len(self._cuts))).difference(loaded)
+        shared_chunks = {self._cuts[b].chunk for b in others}
+        for column_block in loaded:
+            held = self._data[column_block]
+            if isinstance(held.X, Future) and self._cuts[column_block].chunk in shared_chunks:
+                cut = partial(self._persist, _copy_rows, name="cut", column_block=column_block)
+                X, y, weight = (None if part is None else cut(part, held.rows) for part in held[:3])
+                self._data[column_block] = _BlockData(X, y, weight)
 
     def _list_parts_to_load(self, chunk: int) -> list[Delayed]:
         """Return those of a chunk's X, y and weights that belong in memory and are not there."""
@@ -457,12 +470,14 @@ class BlockManager:
         it, or if it has lost its worker and Dask may not relocate it (see `is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
-        resident = {
-            column_block: X
-            for column_block in column_blocks
-            if column_block not in stranded and isinstance(X := self._data[column_block].X, Future)
-        }
-        holders = self._get_holders(resident, avoided)
+        others = [b for b in column_blocks if b not in stranded]
+        holders: Holders
+        if self._columns.is_owned:
+            # Copies elsewhere are mere recipes, and Dask may recompute the block only here.
+            holders = {b: (self.placed[b],) for b in others}
+        else:
+            resident = {b: X for b in others if isinstance(X := self._data[b].X, Future)}
+            holders = self._get_holders(resident, avoided)
 
         def is_missing(column_block: int) -> bool:
             futures = self._data[column_block].futures
@@ -628,6 +643,10 @@ class BlockManager:
         self._inputs = {}
         self._chunks = []
         self._data = []
+
+
+def _copy_rows(values: object, rows: RowRange) -> object:
+    return deepcopy(slice_rows(values, rows))  # A view would keep the whole chunk in memory.
 
 
 def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:

@@ -356,7 +356,8 @@ class ClusterExecutor(Executor):
         placed: dict[int, str] = {}
         for party, blocks in self._blocks_of.items():
             allowed = self.workers.workers_of(party) if party else capacity
-            party_capacity = {worker: capacity.get(worker, 1.0) for worker in allowed}
+            available = {worker: capacity[worker] for worker in allowed if worker in capacity}
+            party_capacity = available or dict.fromkeys(allowed, 1.0)
             if not party_capacity:
                 # The party has no workers at the moment, and no one else may hold its blocks.
                 placed |= {block: self.blocks.placed[block] for block in blocks}
