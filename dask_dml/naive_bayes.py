@@ -215,7 +215,7 @@ class _NaiveBayes(Estimator):
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         if get_parties(X) is not None:
-            return float(self._average(self.predict(X) == y, weight, X))
+            return float(self._choose_mean(X)(self.predict(X) == y, weight))
         return float(accuracy_score(y, self.predict(X), sample_weight=weight))
 
 

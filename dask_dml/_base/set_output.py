@@ -21,8 +21,10 @@ from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._data.dtypes import as_pandas
+from dask_dml._data.parties.results import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
+from dask_dml.errors import IncompatibleError
 
 
 class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ignore[call-arg]
@@ -106,6 +108,11 @@ def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
     names = [*names]  # a plain list lets pandas choose its own string dtype
     if isinstance(output, EncodedRows):
         return output.to_frame(names)
+    if isinstance(output, TransformedRows) and output.is_locked:
+        raise IncompatibleError(
+            f"the transformed rows of {output.joined.parties} must stay with their parties, which "
+            f"a {library} DataFrame cannot ensure: use set_output(transform='default')"
+        )
     if isinstance(output, da.Array):
         import dask.dataframe as dd
 

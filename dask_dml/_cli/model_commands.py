@@ -580,6 +580,7 @@ def predict_command(
     else:
         rows = open_stores(stores)
         if rows.ids is not None:
+            # A party's ids can be read only on its own workers, where `persist` puts them.
             columns["id"] = rows.ids if rows.parties is None else rows.ids.persist()
     # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
     # validate the input.

@@ -21,5 +21,5 @@ class BaseDataset:
 
     @property
     def parties(self) -> Parties | None:
-        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
+        """The parties of a join that was opened with ``owners=``, and otherwise None."""
         return None

@@ -45,6 +45,7 @@ from dask_dml._data.dtypes import (
     object_block,
     plain_values,
 )
+from dask_dml._data.parties.results import PartyArray
 from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
 from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.typing import Array
@@ -235,6 +236,8 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
                 converter = object_block if name == "X" else partial(plain_values, argument=name)
                 meta = converter(np.empty((0,) * values.ndim, values.dtype))
                 arrays[name] = values.map_blocks(converter, dtype=meta.dtype, meta=meta)
+                if isinstance(values, PartyArray):
+                    arrays[name] = values.placement.pin(arrays[name])
         elif values is not None:
             arrays[name] = da.from_array(plain_values(values, name), chunks=-1)
     if frames:

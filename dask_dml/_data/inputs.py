@@ -310,6 +310,7 @@ class Rows:
                 source,
                 parties=tuple(party.name if party.is_pinned else "" for party in dataset.owners),
                 target_part=dataset.owners.index(dataset.target_party),
+                # An estimate would have any worker read a chunk of a sparse part.
                 known_nbytes=dataset.column_block_nbytes,
             )
         if dataset is None:

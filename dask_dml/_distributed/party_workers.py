@@ -142,19 +142,19 @@ class PartyWorkers(PartyReader):
             client.register_plugin(PartyTasksPlugin(), name=PartyTasksPlugin.name)
         except SCHEDULER_ERRORS as error:
             logger.warning("a party's new workers will not be used for predictions: %r", error)
-        with Scope(self._policy):
-            wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
+        with Scope() as scope:
+            wait_for_workers(client, self._registry.shortage, scope.policy.wait_for_workers_s)
         name = f"{array.name}-pinned"
         outputs: dict[str, dict[Key, Key]] = {}
         for chunk, party in zip(chunks, chunk_parties, strict=True):
             outputs.setdefault(party, {})[chunk.key] = (name, *chunk.key[1:])
         futures = []
-        for party, revealed in outputs.items():
-            renamed = {key: _rename_for(party, key) for key in graph.list_needed(revealed)}
-            tasks = graph.seal(renamed | revealed, revealed)
+        for party, output_keys in outputs.items():
+            renamed = {key: _rename_for(party, key) for key in graph.list_needed(output_keys)}
+            tasks = graph.seal(renamed | output_keys, revealed=output_keys.keys())
             workers = self._registry.workers_of(party)
             with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):
-                futures += client.get(tasks, list(revealed.values()), sync=False)
+                futures += client.get(tasks, list(output_keys.values()), sync=False)
         return da.Array({each.key: each for each in futures}, name, array.chunks, meta=array._meta)
 
     def _run_on(

@@ -551,11 +551,10 @@ class Estimator(FitsNearWorkers, Storable):
         parties = get_parties(X)
         return values if parties is None else self._runtime().place(parties).pin(values)
 
-    def _average(self, values: Any, weight: Any, X: Any) -> Any:
-        """Return the weighted mean of values for the rows of X, which may be federated."""
-        if (parties := get_parties(X)) is None:
-            return mean_of_rows(values, weight)
-        return self._runtime().place(parties).mean(values, weight)
+    def _choose_mean(self, X: Any) -> Callable[[Any, Any], Any]:
+        """Return a function like `mean_of_rows` for the rows of X, which may be federated."""
+        parties = get_parties(X)
+        return mean_of_rows if parties is None else self._runtime().place(parties).mean
 
     def _column_names(self) -> tuple[str, ...]:
         """Return the feature names seen during fit, or default names, for use in messages."""

@@ -426,7 +426,7 @@ class PCA(_Decomposition):
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        return float(self._average(self.score_samples(X), None, X))
+        return float(self._choose_mean(X)(self.score_samples(X), None))
 
     @property
     def _max_iter(self) -> int:

@@ -43,6 +43,7 @@ from dask_dml._data.dtypes import (
 )
 from dask_dml._data.inputs import Rows, open_rows, open_with_target
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
+from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.pipelines import iter_steps, walk_steps
@@ -207,7 +208,7 @@ def run_test_pass(
     steps, names, plan = FittedSteps(model), _get_column_names(opened), Plan()
     test = partial(_test_part, steps, names)
     outcomes: list[Any]
-    if opened.is_pinned:
+    if opened.is_pinned or isinstance(opened.dataset, OwnedDataset):
         # In federated data, the features must stay with their parties. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
         scored = score_rows(model, opened.dataset, y, sample_weight)

@@ -455,7 +455,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         if is_dask_collection(y):
-            return compute_number(self._average(self.predict(X) == y, weight, X))
+            return compute_number(self._choose_mean(X)(self.predict(X) == y, weight))
         return float(ClassifierMixin.score(self, X, y, weight))
 
     def _set_solutions(self, outcomes: Sequence[Outcome]) -> None:

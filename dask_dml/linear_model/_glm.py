@@ -135,7 +135,7 @@ class _GeneralisedLinear(SolverParameters, LinearRegressor):
         """
         X, y, _ = self._rows_to_score(X, y, None)
         half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
-        mean = self._average(half_deviances, None, X)
+        mean = self._choose_mean(X)(half_deviances, None)
         return 2.0 * len(half_deviances) * compute_number(mean)
 
 

@@ -169,9 +169,9 @@ class FittedLinearModel(Estimator):
         """
         predicted = self.predict(X)
         y = y[:, None] if y.ndim < predicted.ndim else y
-        mean = partial(self._average, weight=weight, X=X)
-        constant = mean(y) + 0.0 * predicted
-        residual, null = (mean(deviance(y, each)) for each in (predicted, constant))
+        mean = self._choose_mean(X)
+        constant = mean(y, weight) + 0.0 * predicted
+        residual, null = (mean(deviance(y, each), weight) for each in (predicted, constant))
         exact = da.where(residual > 0.0, 0.0, 1.0)
         explained = da.where(null > 0.0, 1.0 - residual / da.where(null > 0.0, null, 1.0), exact)
         return compute_number(explained.mean())

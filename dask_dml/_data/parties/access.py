@@ -79,6 +79,7 @@ def access_error(party: str) -> IncompatibleError:
     return IncompatibleError(
         f"the data of party {party!r} was opened with owners=, so only that party's workers may "
         "read it, and only for a model: pass the joined dataset itself to fit, predict or score, "
-        "on the cluster and without Runtime(client='local'). For anything else, the party has to "
-        "open its store by itself, on its own machines"
+        "on the cluster and without Runtime(client='local'). Call compute() on the result of "
+        "transform before you work with it. For anything else, the party has to open its store "
+        "by itself, on its own machines"
     )

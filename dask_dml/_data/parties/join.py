@@ -67,7 +67,7 @@ class PartyReader:
         """Fetch an array from a party, without leaving it anywhere that Dask could copy it from."""
         if needs_cluster(dict(array.dask)):  # The user has put these values on the cluster.
             return compute_columns(values=array)["values"]
-        return self.run(party, methodcaller("compute", scheduler="synchronous"), array)
+        return np.asarray(self.run(party, methodcaller("compute", scheduler="synchronous"), array))
 
     def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
         """Return the array unchanged. Subclasses compute each row chunk at the party given."""

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Self
 import dask
 import dask.array as da
 import numpy as np
+from dask.array.slicing import replace_ellipsis
 from dask.highlevelgraph import HighLevelGraph
 from dask.typing import Graph
 from numpy.typing import NDArray
 
 from dask_dml._data.block_source import needs_cluster
 from dask_dml._data.dask_arrays import with_whole_samples
-from dask_dml._data.indexing import DatasetView
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:
-    from dask_dml._data.parties.join import PartyReader
+    from dask_dml._data.parties.join import JoinedRows, PartyReader
 
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 _MARK = "dml-federated"
@@ -46,7 +46,8 @@ class Placement:
     def _sum(self, values: da.Array) -> NDArray[np.float64]:
         chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
         sums = values.map_blocks(np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=chunks)
-        return np.asarray(PartyArray.wrap(sums, self).compute().sum(axis=0))
+        total: NDArray[np.float64] = np.asarray(PartyArray.wrap(sums, self)).sum(axis=0)
+        return total
 
 
 class PartyArray(da.Array):
@@ -86,20 +87,25 @@ class PartyArray(da.Array):
     def __getitem__(self, index: Any) -> Any:
         """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties."""
         selected = super().__getitem__(index)
-        rows = index[0] if isinstance(index, tuple) and index else index
-        if selected is self or not isinstance(rows, slice) or not all(selected.chunks[0]):
+        rows, *_ = replace_ellipsis(self.ndim, np.index_exp[index]) or (None,)
+        if selected is self or not isinstance(rows, slice) or 0 in selected.chunks[0]:
             return selected
+        # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
         positions = range(len(self))[rows]
         last_rows = [positions[end - 1] for end in np.cumsum(selected.chunks[0])]
         origins = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
         parties = tuple(self.placement.chunk_parties[chunk] for chunk in origins)
         placement = Placement(self.placement.reader, parties)
         selected = with_whole_samples(selected)
-        return (
-            placement.pin(selected)
-            if is_held_by_parties(self)
-            else PartyArray.wrap(selected, placement)
-        )
+        if is_held_by_parties(self):  # Otherwise any worker could fetch the chunks to slice them.
+            return placement.pin(selected)
+        return PartyArray.wrap(selected, placement)
+
+    def copy(self) -> Self:
+        """Return a copy whose chunks belong to the same parties."""
+        copied = self.wrap(self, self.placement)
+        vars(copied).update(vars(self))
+        return copied
 
 
 class TransformedRows(PartyArray):
@@ -109,7 +115,12 @@ class TransformedRows(PartyArray):
     features, from which the next step of a pipeline loads sealed blocks.
     """
 
-    joined: DatasetView
+    joined: JoinedRows
+
+    @property
+    def is_locked(self) -> bool:
+        """Whether ordinary Dask computations on the array fail; see `require_access`."""
+        return any(party.dataset.owner is not None for party in self.joined.owners)
 
 
 def is_federated(values: object) -> bool:
