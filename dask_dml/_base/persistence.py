@@ -1,6 +1,6 @@
 """Saves and loads models as arrays plus JSON.
 
-A federated model can also be saved as one *slice* per party, with only that party's coefficients.
+A federated model can also be saved as one *slice* per party; see `_data.parties.ownership`.
 
 Every estimator that can be saved has a *state*, a dict returned by `_state` and read back by
 `_restore`. `_utils.serialization` encodes this dict. A `Storable` estimator declares which fitted
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from inspect import signature
@@ -24,6 +23,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.columns import dates, encoders, parse_text, schema, select_encoder
+from dask_dml._data.parties.ownership import SLICE, Ownership, join_slices, slice_of
 from dask_dml._engine.environment import describe_environment
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.param_validation import names_without_effect
@@ -36,7 +36,8 @@ from dask_dml.errors import (
     StoreFormatError,
 )
 
-WHOLE, SLICE, PIPELINE = "model", "model-slice", "pipeline"
+WHOLE = "model"
+PIPELINE = "pipeline"
 
 # The public estimators of these packages can be saved. The slowest to import are listed last.
 _PACKAGES = (
@@ -63,28 +64,8 @@ _OBJECTS: dict[str, tuple[str, Callable[[Any], dict[str, Any]]]] = {
 # Arrays with fewer elements than this are stored in the JSON. Each Zarr array costs two files, and
 # a transformer may have a small array for every column.
 _INLINE_BELOW = 1_000
-# When a federated model is saved per party, every party gets these entries of the model's state,
-# plus its own coefficients and feature names. All other entries go only to the party that holds the
-# target. That includes the hyperparameters, since `class_weight`, for example, reveals the classes.
-_SHARED = ("estimator", "environment", "n_features", "ownership")
 # The fitted attributes that `Storable` handles for every model. The last two are not saved.
 _COMMON = ("classes_", "environment_", "feature_names_in_", "n_features_in_", "history_", "faults_")
-
-
-@dataclass(frozen=True)
-class Ownership:
-    """Records which party holds which features of a model."""
-
-    fit: str  # unique ID of the fit
-    # The half-open column range (start, stop) of each party, in column order.
-    columns: Mapping[str, tuple[int, int]]
-    # The party that holds the target. Only it receives the intercept, classes and hyperparameters.
-    target: str
-
-    def describe(self, owner: str) -> str:
-        """Describe a party and its columns for an error message."""
-        start, stop = self.columns[owner]
-        return f"party {owner!r}, columns {start} to {stop - 1}"
 
 
 # The dataclasses that a saved model may contain.
@@ -286,7 +267,7 @@ def load_model(
 
     try:
         if is_list:
-            model = _from_description(_join_slices(loaded))
+            model = _from_description(join_slices(loaded, _get_class))
         else:
             model = _decode_model(loaded[0][1], get_class)
     except DaskDMLError:
@@ -391,81 +372,6 @@ def _get_custom_class(name: str) -> Any:
     return by_module.popitem()[1]
 
 
-# -- per-party slices ---------------------------------------------------------------------------
-
-
-def _slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Return the part (*slice*) of a model that one party may save; ``model`` is from `_describe`.
-
-    A slice contains the party's coefficients and feature names. Other entries, such as the
-    intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
-    """
-    ownership = model["ownership"]
-    owners = {} if ownership is None else ownership.columns
-    if owner not in owners:
-        had = f"columns of {', '.join(map(repr, owners))}" if owners else "no parties' columns"
-        raise IncompatibleError(
-            f"{model['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
-            "of those parties, or leave owner out to save the whole model"
-        )
-    start, stop = owners[owner]
-    names, is_target = model["feature_names"], owner == ownership.target
-    visible = {key: value if is_target or key in _SHARED else None for key, value in model.items()}
-    return visible | {
-        "kind": SLICE,
-        "owner": owner,
-        "coef": np.ascontiguousarray(model["coef"][..., start:stop]),
-        "feature_names": None if names is None else names[start:stop],
-    }
-
-
-def _join_slices(slices: Sequence[tuple[str, Encoded]]) -> dict[str, Any]:
-    """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
-    by_party: dict[str, tuple[str, dict[str, Any]]] = {}
-    ownership: Ownership | None = None
-    for url, encoded in slices:
-        if encoded.data["kind"] != SLICE:
-            raise IncompatibleError(
-                f"{url} holds a whole model, and not the slice of a party: load it alone, with "
-                f"load_model({url!r})"
-            )
-        part = decode(encoded, _get_class)
-        own, owner = part["ownership"], part["owner"]
-        ownership = ownership or own
-        if own != ownership:
-            raise IncompatibleError(
-                f"{slices[0][0]} and {url} hold slices of different fits, {ownership.fit} and "
-                f"{own.fit}: give slices that were saved after the same fit"
-            )
-        if owner in by_party:
-            raise IncompatibleError(
-                f"{by_party[owner][0]} and {url} both hold the slice of "
-                f"{ownership.describe(owner)}: give each slice once"
-            )
-        (start, stop), width = ownership.columns[owner], part["coef"].shape[-1]
-        if width != stop - start:
-            raise StoreFormatError(
-                f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
-                f"needs {stop - start}: the store was changed; save the model again"
-            )
-        by_party[owner] = url, part
-    if ownership is None:
-        raise IncompatibleError(
-            "load_model([]) has nothing to load: give the slices of all parties"
-        )
-    missing = [ownership.describe(owner) for owner in ownership.columns if owner not in by_party]
-    if missing:
-        raise IncompatibleError(
-            f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
-            f"slices of {', '.join(map(repr, ownership.columns))}"
-        )
-    in_order = [by_party[owner][1] for owner in ownership.columns]
-    whole = by_party[ownership.target][1] | {"owner": None}
-    if whole["feature_names"] is not None:
-        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
-    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
-
-
 # -- estimators ---------------------------------------------------------------------------------
 
 
@@ -547,7 +453,7 @@ class Storable(BaseEstimator):
         IncompatibleError
             If `owner` holds no features of this model, or the model is itself a slice.
         """
-        model = _describe(self) if owner is None else _slice_of(_describe(self), owner)
+        model = _describe(self) if owner is None else slice_of(_describe(self), owner)
         _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:

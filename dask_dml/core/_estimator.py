@@ -588,17 +588,8 @@ class Estimator(FitsNearWorkers, Storable):
                     f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
                     f"give {type(self).__name__} the columns of its fit, in order"
                 )
-        # Default feature names would match even if the parties were in a different order, so we
-        # also check that each party holds the same range of columns as during `fit`.
-        known = {} if self._ownership is None else self._ownership.columns
-        for owner in getattr(dataset, "owners", ()) if known else ():
-            start, stop = known.get(owner.name, owner.columns)
-            if (start, stop) != owner.columns:
-                raise DataError(
-                    f"party {owner.name!r} has columns {owner.columns[0]} to "
-                    f"{owner.columns[1] - 1} of {dataset.url}, and had {start} to {stop - 1} in "
-                    "the fit: open the stores in the order of the fit"
-                )
+        if self._ownership is not None:
+            self._ownership.check_columns(dataset)
 
     def _check_width(self, n_columns: int) -> None:
         if n_columns != self.n_features_in_:

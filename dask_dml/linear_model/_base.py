@@ -15,11 +15,11 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.persistence import Ownership
 from dask_dml._data.block_source import Source
 from dask_dml._data.compute import compute_number
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import RoundResult

@@ -1,0 +1,126 @@
+"""Which party holds which features of a vertical model, and the model's per-party slices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dask_dml._utils.serialization import Encoded, decode
+from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
+
+if TYPE_CHECKING:
+    from dask_dml._data.dataset import Dataset
+    from dask_dml._data.indexing import DatasetView
+
+SLICE = "model-slice"
+# When a federated model is saved per party, every party gets these entries of the model's state,
+# plus its own coefficients and feature names. All other entries go only to the party that holds the
+# target. That includes the hyperparameters, since `class_weight`, for example, reveals the classes.
+_SHARED = ("estimator", "environment", "n_features", "ownership")
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """Records which party holds which features of a model."""
+
+    fit: str  # unique ID of the fit
+    # The half-open column range (start, stop) of each party, in column order.
+    columns: Mapping[str, tuple[int, int]]
+    # The party that holds the target. Only it receives the intercept, classes and hyperparameters.
+    target: str
+
+    def describe(self, owner: str) -> str:
+        """Describe a party and its columns for an error message."""
+        start, stop = self.columns[owner]
+        return f"party {owner!r}, columns {start} to {stop - 1}"
+
+    def check_columns(self, dataset: Dataset | DatasetView) -> None:
+        """Raise DataError unless each party holds the same range of columns as during the fit.
+
+        Default feature names would match even if the parties were in a different order.
+        """
+        for owner in getattr(dataset, "owners", ()):
+            start, stop = self.columns.get(owner.name, owner.columns)
+            if (start, stop) != owner.columns:
+                raise DataError(
+                    f"party {owner.name!r} has columns {owner.columns[0]} to "
+                    f"{owner.columns[1] - 1} of {dataset.url}, and had {start} to {stop - 1} in "
+                    "the fit: open the stores in the order of the fit"
+                )
+
+
+def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
+    """Return the part (*slice*) of a model's saved state that one party may keep.
+
+    A slice contains the party's coefficients and feature names. Other entries, such as the
+    intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
+    """
+    ownership = model["ownership"]
+    owners = {} if ownership is None else ownership.columns
+    if owner not in owners:
+        had = f"columns of {', '.join(map(repr, owners))}" if owners else "no parties' columns"
+        raise IncompatibleError(
+            f"{model['estimator']}.save(owner={owner!r}): the fit had {had}; name one "
+            "of those parties, or leave owner out to save the whole model"
+        )
+    start, stop = owners[owner]
+    names, is_target = model["feature_names"], owner == ownership.target
+    visible = {key: value if is_target or key in _SHARED else None for key, value in model.items()}
+    return visible | {
+        "kind": SLICE,
+        "owner": owner,
+        "coef": np.ascontiguousarray(model["coef"][..., start:stop]),
+        "feature_names": None if names is None else names[start:stop],
+    }
+
+
+def join_slices(
+    slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
+) -> dict[str, Any]:
+    """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
+    by_party: dict[str, tuple[str, dict[str, Any]]] = {}
+    ownership: Ownership | None = None
+    for url, encoded in slices:
+        if encoded.data["kind"] != SLICE:
+            raise IncompatibleError(
+                f"{url} holds a whole model, and not the slice of a party: load it alone, with "
+                f"load_model({url!r})"
+            )
+        part = decode(encoded, get_class)
+        own, owner = part["ownership"], part["owner"]
+        ownership = ownership or own
+        if own != ownership:
+            raise IncompatibleError(
+                f"{slices[0][0]} and {url} hold slices of different fits, {ownership.fit} and "
+                f"{own.fit}: give slices that were saved after the same fit"
+            )
+        if owner in by_party:
+            raise IncompatibleError(
+                f"{by_party[owner][0]} and {url} both hold the slice of "
+                f"{ownership.describe(owner)}: give each slice once"
+            )
+        (start, stop), width = ownership.columns[owner], part["coef"].shape[-1]
+        if width != stop - start:
+            raise StoreFormatError(
+                f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
+                f"needs {stop - start}: the store was changed; save the model again"
+            )
+        by_party[owner] = url, part
+    if ownership is None:
+        raise IncompatibleError(
+            "load_model([]) has nothing to load: give the slices of all parties"
+        )
+    missing = [ownership.describe(owner) for owner in ownership.columns if owner not in by_party]
+    if missing:
+        raise IncompatibleError(
+            f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
+            f"slices of {', '.join(map(repr, ownership.columns))}"
+        )
+    in_order = [by_party[owner][1] for owner in ownership.columns]
+    whole = by_party[ownership.target][1] | {"owner": None}
+    if whole["feature_names"] is not None:
+        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
+    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
