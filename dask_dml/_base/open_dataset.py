@@ -87,7 +87,8 @@ def open_dataset(
     -------
     Dataset, OwnedDataset or JoinedRows
         An `OwnedDataset` joins the parties' columns, with the rows in the order of the party that
-        holds the target. A `JoinedRows` concatenates the rows of all stores.
+        holds the target. Stores without any target can be joined for prediction, in the order of
+        the first store. A `JoinedRows` concatenates the rows of all stores.
 
     Raises
     ------
@@ -102,7 +103,7 @@ def open_dataset(
         If the arguments are incompatible, such as ``storage_options`` with a local directory.
     DataError
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
-        column with the same name or disagree on the target, or if no party has a target. With
+        column with the same name or disagree on the target, or if ``target`` has none. With
         ``join="rows"``, if the stores differ in their columns, dtypes, type of target or weights.
 
     Notes

@@ -40,8 +40,8 @@ class OwnedDataset(DatasetView):
     """A vertically partitioned dataset, whose columns are in the stores of different parties.
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="id")`. It contains the
-    rows whose id occurs in every store, in the order of the party that holds the target. It can be
-    pickled.
+    rows whose id occurs in every store, in the order of the party that holds the target. If no
+    store has a target, ``y`` is None and the first party sets the order. It can be pickled.
 
     Attributes
     ----------
@@ -61,7 +61,7 @@ class OwnedDataset(DatasetView):
         A report on the matching, with one row per party. ``rows`` is the number of rows in the
         party's store. Of these, ``matched`` are in the joined dataset, and ``dropped`` have an id
         that another party lacks. ``reordered`` tells whether the party's row order differs from
-        that of the party that holds the target.
+        that of the joined dataset.
 
     Examples
     --------
@@ -93,8 +93,8 @@ class OwnedDataset(DatasetView):
 
     @property
     def target_party(self) -> Party:
-        """The party that holds the target."""
-        return next(party for party in self.owners if party.holds_target)
+        """The party that orders the rows and adds the scores: the one with y, or else the first."""
+        return next((party for party in self.owners if party.holds_target), self.owners[0])
 
     @property
     def parties(self) -> Parties | None:
@@ -119,10 +119,11 @@ class OwnedDataset(DatasetView):
     def _facts(self) -> dict[str, str]:
         widths = " + ".join(f"{stop - start:,}" for start, stop in (o.columns for o in self.owners))
         down, across = self.grid.shape
+        target = f"{self.target_party.dataset.described_target} of {self.target_party.name!r}"
         return {
             "shape": f"{self.n_rows:,} rows x {widths} columns",
             "blocks": f"{self.layout} {down} x {across} blocks",
-            "target": f"{self.target_party.dataset.described_target} of {self.target_party.name!r}",
+            "target": "none" if self.y is None else target,
         }
 
     def _repr_html_(self) -> str:
@@ -144,6 +145,11 @@ class OwnedDataset(DatasetView):
 
 def require_target(dataset: Dataset | DatasetView) -> da.Array:
     """Return the target of a dataset, or raise DataError if it has none."""
+    if dataset.y is None and isinstance(dataset, OwnedDataset):
+        raise DataError(
+            f"none of the stores {dataset.url} has a target, which is needed to fit or evaluate a "
+            "model: write one of them with y, or add the store of the party that holds the target"
+        )
     if dataset.y is None:
         raise DataError(
             f"{dataset.url} has features and ids and no target: open it together with the store of "

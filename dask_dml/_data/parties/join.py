@@ -29,7 +29,6 @@ from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
     OwnedDataset,
     Party,
-    require_target,
 )
 from dask_dml._data.parties.results import PartyArray, Placement, TransformedRows
 from dask_dml._data.zarr.locations import options_of, resolve_location
@@ -129,7 +128,8 @@ def join_stores(
     - ``stores`` maps party names to stores.
     - ``key`` is the secret with which ids are hashed. If it is None, ids are compared directly.
     - ``target`` names the party that provides y. If it is None, all parties that have a y must
-      agree on its values, and the first such party provides it.
+      agree on its values, and the first such party provides it. That party sets the order of the
+      rows; if no party has a y, the first one does.
     """
     secret = key.encode() if isinstance(key, str) else key
     if secret is not None and not (isinstance(secret, bytes) and 1 <= len(secret) <= 64):
@@ -149,7 +149,8 @@ def join_stores(
     ids = _require_ids(datasets)
     names = _join_feature_names(datasets)
     with_target = _select_target_parties(datasets, target)
-    first = with_target[0]
+    target_holder = with_target[0] if with_target else None
+    first = next(iter(datasets)) if target_holder is None else target_holder
     read = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
     rows = align(read, first)
     target_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
@@ -177,11 +178,11 @@ def join_stores(
     return OwnedDataset(
         X=da.concatenate(parts, axis=1),
         owners=tuple(
-            Party(name, dataset, columns, name == first, reader.is_pinned)
+            Party(name, dataset, columns, name == target_holder, reader.is_pinned)
             for (name, dataset), columns in zip(datasets.items(), pairwise(edges), strict=True)
         ),
         parts=parts,
-        y=require_target(target_rows),
+        y=target_rows.y,
         sample_weight=target_rows.sample_weight,
         ids=matched_ids,
         grid=BlockGrid(row_chunks, tuple(widths)),
@@ -256,13 +257,13 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
 def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | None) -> list[str]:
     """List the parties that may provide y: only ``requested`` if given, else all that have a y."""
     with_target = [name for name, dataset in datasets.items() if dataset.y is not None]
-    if not with_target:
-        raise DataError(
-            f"none of {', '.join(map(repr, datasets))} has a target: one of the stores has to be "
-            "written with y"
-        )
     if requested is None:
         return with_target
+    if not with_target:
+        raise DataError(
+            f"target={requested!r} has no target in {datasets[requested].url}, and neither has "
+            "any other party: leave out target=..., or write that store with y"
+        )
     if requested not in with_target:
         raise DataError(
             f"target={requested!r} has no target in {datasets[requested].url}: use one of the "

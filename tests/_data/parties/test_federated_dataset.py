@@ -347,8 +347,8 @@ def test_columns_of_the_same_name_are_refused(tmp_path):
 
 def test_a_missing_target_is_refused(tmp_path):
     shop, clinic = write(tmp_path, "shop"), write(tmp_path, "clinic")
-    with pytest.raises(DataError, match=r"none of 'shop', 'clinic' has a target: .* with y"):
-        dml.open_dataset([shop, clinic], join="id")
+    with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr, .* with y"):
+        dml.open_dataset([shop, clinic], join="id", target="shop")
     bank = write(tmp_path, "bank", y=Y)
     with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr: .*'bank'"):
         dml.open_dataset([bank, shop], join="id", target="shop")
