@@ -103,7 +103,7 @@ def open_dataset(
         If the arguments are incompatible, such as ``storage_options`` with a local directory.
     DataError
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
-        column with the same name or disagree on the target, or if ``target`` has none. With
+        column with the same name or disagree on the target, or if no party has columns. With
         ``join="rows"``, if the stores differ in their columns, dtypes, type of target or weights.
 
     Notes

@@ -513,7 +513,8 @@ class Storable(BaseEstimator):
         """Raise ValueError unless the restored attributes agree with `_shapes` and each other."""
         lengths, attributes = {"p": self.n_features_in_}, vars(self)
         names = attributes.get("feature_names_in_")
-        require(lengths["p"] > 0, "n_features")
+        min_features = 1 if self._slice_owner is None else 0  # a party may hold only the target
+        require(lengths["p"] >= min_features, "n_features")
         require(names is None or names.shape == (lengths["p"],), "feature_names")
         for name in self._shapes.keys() & self._fitted:
             if self._slice_owner is not None and f"{name}_" not in attributes:

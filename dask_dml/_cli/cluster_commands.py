@@ -33,6 +33,7 @@ from dask_dml._cli.common import (
 from dask_dml._compat.distributed import fetch_workers, get_versions, is_connected
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.io.write_dataset import write_dataset
+from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
 from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
 from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
@@ -70,6 +71,8 @@ def doctor_command(dataset: str | None) -> None:
     block sizes. A remedy is printed for each problem, and the exit status is 1 if there is any.
     """
     opened = None if dataset is None else open_dataset(dataset)
+    if opened is not None:
+        require_features(opened)
     findings = []
     for subject, (observation, remedy) in _examine(use_cluster() or current_client(), opened):
         findings.append({"subject": subject, "found": observation, "remedy": remedy})

@@ -32,7 +32,12 @@ from numpy.typing import NDArray
 
 from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
 from dask_dml._data.compute import compute
-from dask_dml._data.dask_arrays import align_row_chunks, delayed_chunks, with_known_chunks
+from dask_dml._data.dask_arrays import (
+    align_row_chunks,
+    concatenate_columns,
+    delayed_chunks,
+    with_known_chunks,
+)
 from dask_dml._data.dtypes import default_names
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
@@ -445,7 +450,7 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
 
     With ``is_recut``, the rows are also rechunked to a size that spreads well over several workers.
     """
-    X = source.parts[0] if len(source.parts) == 1 else da.concatenate(source.parts, axis=1)
+    X = source.parts[0] if len(source.parts) == 1 else concatenate_columns(source.parts)
     rows: Any = X.chunks[0]
     if is_recut:
         value_nbytes = sum(source.block_nbytes) / max(math.prod(X.shape), 1)

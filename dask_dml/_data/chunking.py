@@ -63,10 +63,13 @@ class BlockGrid:
     column_chunks: tuple[int, ...]  # width of each column of blocks, from left to right
 
     def __post_init__(self) -> None:
-        for name in ("row_chunks", "column_chunks"):
-            chunks = getattr(self, name)
-            if not chunks or min(chunks) < 1:
-                raise DataError(f"{name} must hold positive integers, found {chunks}")
+        if not self.row_chunks or min(self.row_chunks) < 1:
+            raise DataError(f"row_chunks must hold positive integers, found {self.row_chunks}")
+        # A width of 0 stands for a party that has no columns.
+        if not self.column_chunks or min(self.column_chunks) < 0:
+            raise DataError(
+                f"column_chunks must hold non-negative integers, found {self.column_chunks}"
+            )
 
     @classmethod
     def regular(
@@ -77,6 +80,11 @@ class BlockGrid:
             _equal_chunks(n_rows, rows_per_block, "rows"),
             _equal_chunks(n_columns, columns_per_block, "columns"),
         )
+
+    @classmethod
+    def without_columns(cls, n_rows: int, rows_per_block: int) -> BlockGrid:
+        """Build a grid whose blocks have a width of 0."""
+        return cls(_equal_chunks(n_rows, rows_per_block, "rows"), (0,))
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -118,7 +126,13 @@ def make_grid(
 
     Raises IncompatibleError if ``chunks`` would split the columns of a horizontal layout.
     """
-    if isinstance(chunks, str) and chunks == "auto":
+    is_auto = isinstance(chunks, str) and chunks == "auto"
+    if n_columns == 0:
+        # The ids and the target are chunked like a single column of numbers.
+        by_rows = chunks if is_auto else (_chunk_sizes(chunks)[0], None)
+        column = make_grid(n_rows, 1, np.dtype(np.float64).itemsize, by_rows, layout)
+        return BlockGrid.without_columns(n_rows, column.row_chunks[0])
+    if is_auto:
         return choose_grid(n_rows, n_columns, itemsize, layout, memory_bytes())
     check_layout(layout)
     rows, columns = _chunk_sizes(chunks)
@@ -284,7 +298,7 @@ class Overview:
 def block_sizes(grid: BlockGrid, row_nbytes: Sequence[int]) -> list[float]:
     """Return the bytes of each block in memory, in row-major order."""
     return [
-        nbytes * (columns / grid.n_columns)
+        nbytes * (columns / max(grid.n_columns, 1))
         for nbytes in row_nbytes
         for columns in grid.column_chunks
     ]
@@ -306,6 +320,8 @@ def advise(
 
     ``row_nbytes`` is the in-memory size of each row chunk, across all columns.
     """
+    if grid.n_columns == 0:
+        return []
     sizes, advice = block_sizes(grid, row_nbytes), []
     n_threads = sum(worker.n_threads for worker in workers)
     thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
@@ -365,7 +381,8 @@ def as_html(facts: Mapping[str, str], X: da.Array, below: str = "") -> str:
         f'<tr><th scope="row">{escape(name)}</th><td>{escape(fact)}</td></tr>'
         for name, fact in facts.items()
     )
+    diagram = X.to_svg(size=240) if X.size else ""  # Dask cannot draw an empty array.
     return (
         '<div style="display: flex; flex-wrap: wrap; gap: 1em; align-items: flex-start">'
-        f"<div><table>{rows}</table>{below}</div>{X.to_svg(size=240)}</div>"
+        f"<div><table>{rows}</table>{below}</div>{diagram}</div>"
     )

@@ -261,6 +261,11 @@ def join_chunks(
     return da.Array(graph, name, chunks, meta=meta)
 
 
+def concatenate_columns(parts: Sequence[da.Array]) -> da.Array:
+    """Put matrices side by side. Those without columns affect neither the dtype nor the format."""
+    return cast(da.Array, da.concatenate([part for part in parts if part.shape[1]], axis=1))
+
+
 def align_row_chunks(X: da.Array, **columns: da.Array) -> dict[str, da.Array]:
     """Rechunk the arrays that are passed by keyword to match the row chunks of X."""
     arrays = {"X": X, **columns}

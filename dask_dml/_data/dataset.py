@@ -241,7 +241,7 @@ class Dataset(BaseDataset):
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
         is_own = storage_options is None and self._location.is_url(store)
         location = self._location if is_own else resolve_location(store, storage_options)
-        itemsize = sum(self.block_nbytes) / (self.n_rows * self.n_columns)
+        itemsize = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
         grid = make_grid(self.n_rows, self.n_columns, itemsize, chunks, layout)
         if self.storage != "dense" and layout != "horizontal":
             raise IncompatibleError(

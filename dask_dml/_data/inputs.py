@@ -35,7 +35,11 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
-from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._data.parties.federated_dataset import (
+    OwnedDataset,
+    require_features,
+    require_target,
+)
 from dask_dml._data.parties.results import TransformedRows, refuse_party_results
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._matrix.operations import as_csr, is_csr, matrix_nbytes
@@ -100,7 +104,10 @@ def open_rows(
         X = unwrap_array(X, argument)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
-    return Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
+    rows = Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
+    if rows.dataset is not None:
+        require_features(rows.dataset)
+    return rows
 
 
 def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:

@@ -588,7 +588,7 @@ class Estimator(FitsNearWorkers, Storable):
                     f"column {j} of {dataset.url} is {actual!r}, and that of the fit was {name!r}: "
                     f"give {type(self).__name__} the columns of its fit, in order"
                 )
-        if self._ownership is not None:
+        if self._ownership is not None and isinstance(dataset, OwnedDataset):
             self._ownership.check_columns(dataset)
 
     def _check_width(self, n_columns: int) -> None:

@@ -136,6 +136,31 @@ def test_owners_draw_the_same_rows(client, stores, local):
     assert fitted.history_["what"].str.contains("25.6 % of the rows").mean() > 0.9
 
 
+@pytest.mark.exhaustive
+def test_labels_stay_with_a_party_without_columns(client, stores, observers, local, tmp_path):
+    y = TARGETS["number"]
+    bank, _, clinic = stores["number"]
+    shop = tmp_path / "shop.zarr"
+    dml.write_dataset(shop, X[:, :0], y, ids=IDS)
+    dataset = dml.open_dataset([bank, shop, clinic], join="id", owners=OWNERS)
+    look, count, look_away = observers
+    client.run(look)
+    model = Ridge(solver="block-newton").fit(dataset)
+    score = model.score(dataset)
+    assert sum(map(len, client.run(look_away).values())) > 100
+    workers = fetch_workers(client)
+    others = [address for address, info in workers.items() if "shop" not in info["resources"]]
+    assert sum(client.run(count, y[::40], workers=others).values()) == 0
+
+    features = np.delete(X, [3, 4], axis=1)  # the shop's columns
+    matched = ROWS["bank"][np.isin(ROWS["bank"], ROWS["clinic"])]
+    whole = Ridge(runtime=local).fit(features[matched], y[matched])
+    np.testing.assert_allclose(model.coef_, whole.coef_, atol=1e-3)
+    assert score == pytest.approx(whole.score(features[matched], y[matched]))
+    new = dml.open_dataset([bank, clinic], join="id", owners=["bank", "clinic"])
+    np.testing.assert_allclose(model.predict(new).compute(), model.predict(features[matched]))
+
+
 def seen_of(values, frames):
     """Count the numbers whose bytes are among frames."""
     data = b"\0".join(frames)

@@ -119,7 +119,8 @@ def ingest(
         also specifies the categories: pass ``train.categories`` when ingesting a test set. With
         ``missing="keep"``, a missing value is encoded as all zeros.
     ids, sample_weight : str, optional
-        The columns that hold the row identifiers and the sample weights.
+        The columns that hold the row identifiers and the sample weights. With `ids`, the source
+        needs no features, since other parties may hold them.
     missing : {"error", "drop", "keep"}
         Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
         stored as NaN. Missing targets, ids and weights cannot be kept.
@@ -379,8 +380,11 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
     encoded_index = [name for name in index if name in (*one_hot, *categorical)]
     excluded = {*non_features.values(), *given["drop"]}
     features = [name for name in (*columns, *encoded_index) if name not in excluded]
-    if not features:
-        raise IngestError("no feature is left: all columns are target, ids, weights or dropped")
+    if not features and "ids" not in non_features:
+        raise IngestError(
+            "no feature is left: all columns are target, weights or dropped. If other parties "
+            "have the features, give ids, by which the stores are joined"
+        )
     known = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
     return ColumnRoles(features, frozenset(one_hot), known, non_features)
 

@@ -33,6 +33,7 @@ from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
     CategoricalFeatures,
     Features,
+    NoFeatures,
     SparseFeatures,
     sparse_nbytes,
 )
@@ -90,7 +91,8 @@ def write_dataset(
         Features of shape (n, p). float32 and float64 are kept, float16 becomes float32, and other
         numbers and booleans become float64. NaN is allowed. Sparse matrices and Dask arrays of
         sparse blocks are stored as CSR. Dask collections are computed twice if their lengths are
-        unknown or their blocks are sparse.
+        unknown or their blocks are sparse. In federated learning, a party that holds only the
+        target passes an array of shape (n, 0).
     y : array-like, dask array, Series or None
         Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
         In federated learning, pass None if another party holds the target for these rows. The two
@@ -104,7 +106,8 @@ def write_dataset(
     sample_weight : array-like, dask array or Series, optional
         Finite, non-negative weights of shape (n,).
     ids : array-like, dask array or Series, optional
-        Integers or strings of shape (n,) that identify the rows. Required if y is None.
+        Integers or strings of shape (n,) that identify the rows. Required if y is None or X has
+        no columns.
     overwrite : bool
         Whether to replace an existing Zarr store. The old store is kept until the new one is
         complete, so X and y may be read from it. Anything other than a Zarr store is never
@@ -161,6 +164,11 @@ def write_dataset(
             f"y is None and {given}: a store without y holds one party's columns, which are joined "
             "by ids to those of the party with the target. Pass ids=..., or y"
         )
+    if X is None:
+        raise DataError(
+            "X is None, and an array or DataFrame is needed: for a party without columns, pass "
+            "np.empty((n_rows, 0))"
+        )
     columns = {"y": y, "sample_weight": sample_weight, "ids": ids}
     rows = read_rows(X, "X", feature_names, chunks, layout, **columns)
     return write_rows(
@@ -209,7 +217,7 @@ def read_rows(
     the name used for X in error messages.
 
     Raises `DataError` if X is not 2-D, is empty or contains anything but real numbers, or if one of
-    the ``columns`` is not 1-D or differs from X in length.
+    the ``columns`` is not 1-D or differs from X in length. Given ids, X may have a width of 0.
     """
     X = unwrap_array(X, argument)
     given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
@@ -219,6 +227,11 @@ def read_rows(
     arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
     blocks = arrays.pop("X")
     _check_shape(blocks, argument)
+    if blocks.shape[1] == 0 and "ids" not in arrays:
+        raise DataError(
+            f"{argument} has shape {blocks.shape}: it needs a column. Only a party's store, which "
+            "is written with ids=... and joined to others, may have none"
+        )
     for name, column in arrays.items():
         if column.ndim == 2 and column.shape[1] == 1:
             arrays[name] = column = column[:, 0]
@@ -257,7 +270,7 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
     value_nbytes, meta = float(dtype.itemsize), np.empty((0, 0), dtype)
     if issparse(X):
         X, meta = as_csr(X, dtype), empty_csr(n_columns, dtype)
-        value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / (n_rows * n_columns)
+        value_nbytes = sparse_nbytes(X.nnz, n_rows, dtype) / max(n_rows * n_columns, 1)
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks, layout)
     cut, rows = (grid.row_chunks, grid.column_chunks), Sliced(X, dtype)
     return cast(da.Array, da.from_array(rows, cut, name=False, asarray=False, meta=meta))
@@ -266,8 +279,8 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
 def _check_shape(X: Any, argument: str) -> None:
     if X.ndim != 2:
         raise DataError(f"{argument} must have 2 dimensions, found shape {X.shape}")
-    if 0 in X.shape:
-        raise DataError(f"{argument} has shape {X.shape}: it needs a row and a column")
+    if X.shape[0] == 0:
+        raise DataError(f"{argument} has shape {X.shape}: it needs a row")
 
 
 def block_dtype(dtype: Any, argument: str) -> np.dtype[Any]:
@@ -484,6 +497,8 @@ def _plan_features(
 ) -> tuple[Features, BlockGrid, float]:
     """Return the storage format of the features, their block grid and the mean bytes per value."""
     (n_rows, n_columns), dtype = rows.X.shape, rows.X.dtype
+    if n_columns == 0:
+        return NoFeatures(dtype), make_grid(n_rows, 0, 0.0, chunks, layout), 0.0
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
     nbytes = n_rows * coded_row_nbytes(dtype, n_numbers, len(rows.categories))
     is_sparse = issparse(rows.X._meta)
@@ -509,7 +524,7 @@ def _plan_features(
 def _sample_size(asked: Any, n_rows: int, n_columns: int, itemsize: float) -> int:
     """Return the number of rows in the sample; see ``sample_rows`` of `write_dataset`."""
     if asked == "auto":
-        limit = max(1, int(_SAMPLE_BYTES / (n_columns * itemsize)))
+        limit = max(1, int(_SAMPLE_BYTES / max(n_columns * itemsize, 1)))
         return min(n_rows, max(10_000, 40 * n_columns), limit)
     if not isinstance(asked, int | np.integer) or not 1 <= asked <= n_rows:
         raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {asked!r}")

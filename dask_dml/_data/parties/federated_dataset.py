@@ -50,6 +50,7 @@ class OwnedDataset(DatasetView):
     parts : tuple of dask array of shape (n_rows, n_columns of the party)
         The matched rows of each party, with the row chunks of the grid and a single column chunk.
         Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
+        The array of a party without columns has a width of 0.
     X : dask array of shape (n_rows, n_columns)
         The columns of all parties. If the dataset was opened with ``owners=`` on a cluster,
         computing ``X``, ``parts``, ``y`` or ``sample_weight`` raises `IncompatibleError`.
@@ -131,7 +132,9 @@ class OwnedDataset(DatasetView):
 
         spans = (party.columns for party in self.owners)
         owners = self.alignment.assign(
-            columns=[f"{start:,} to {stop - 1:,}" for start, stop in spans],
+            columns=[
+                f"{start:,} to {stop - 1:,}" if stop > start else "none" for start, stop in spans
+            ],
             workers=["its own only" if party.is_pinned else "any" for party in self.owners],
             store=[party.dataset.url for party in self.owners],
         )
@@ -156,3 +159,12 @@ def require_target(dataset: Dataset | DatasetView) -> da.Array:
             "the party that holds the target, open_dataset([store, other], join='id')"
         )
     return dataset.y
+
+
+def require_features(dataset: Dataset | DatasetView) -> None:
+    """Raise DataError if a dataset has no columns."""
+    if dataset.n_columns == 0:
+        raise DataError(
+            f"{dataset.url} has no columns: open it together with the store of a party that holds "
+            "features, open_dataset([store, other], join='id')"
+        )

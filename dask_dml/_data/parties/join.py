@@ -22,6 +22,7 @@ from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import needs_cluster
 from dask_dml._data.chunking import BlockGrid, Layout
 from dask_dml._data.conversion import compute_columns
+from dask_dml._data.dask_arrays import concatenate_columns
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.indexing import DatasetView, choose_row_chunks, select_rows
@@ -29,6 +30,7 @@ from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
     OwnedDataset,
     Party,
+    require_features,
 )
 from dask_dml._data.parties.results import PartyArray, Placement, TransformedRows
 from dask_dml._data.zarr.locations import options_of, resolve_location
@@ -146,6 +148,11 @@ def join_stores(
         name: reader.open(name, store, options_of(store, storage_options))
         for name, store in stores.items()
     }
+    url = ", ".join(dataset.url for dataset in datasets.values())
+    if not any(dataset.n_columns for dataset in datasets.values()):
+        raise DataError(
+            f"none of the stores {url} has columns: add the store of a party that holds features"
+        )
     ids = _require_ids(datasets)
     names = _join_feature_names(datasets)
     with_target = _select_target_parties(datasets, target)
@@ -176,7 +183,7 @@ def join_stores(
         # The client has seen these ids, and needs them to tell whose predictions it gets.
         matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (first,) * len(row_chunks)))
     return OwnedDataset(
-        X=da.concatenate(parts, axis=1),
+        X=concatenate_columns(parts),
         owners=tuple(
             Party(name, dataset, columns, name == target_holder, reader.is_pinned)
             for (name, dataset), columns in zip(datasets.items(), pairwise(edges), strict=True)
@@ -190,7 +197,7 @@ def join_stores(
         feature_names=names,
         target=target_rows.target,
         classes=target_rows.classes,
-        url=", ".join(dataset.url for dataset in datasets.values()),
+        url=url,
         alignment=_count_matches(datasets, rows),
     )
 
@@ -446,6 +453,7 @@ def join_rows(
     parties = []
     for name, store in stores.items():
         dataset = reader.open(name, store, options_of(store, storage_options))
+        require_features(dataset)
         columns = (0, dataset.n_columns)
         parties.append(Party(name, dataset, columns, dataset.y is not None, reader.is_pinned))
     first, *others = parties

@@ -12,8 +12,7 @@ from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
-    from dask_dml._data.dataset import Dataset
-    from dask_dml._data.indexing import DatasetView
+    from dask_dml._data.parties.federated_dataset import OwnedDataset
 
 SLICE = "model-slice"
 # When a federated model is saved per party, every party gets these entries of the model's state,
@@ -34,22 +33,26 @@ class Ownership:
 
     def describe(self, owner: str) -> str:
         """Describe a party and its columns for an error message."""
-        start, stop = self.columns[owner]
-        return f"party {owner!r}, columns {start} to {stop - 1}"
+        return f"party {owner!r}, {_describe_columns(*self.columns[owner])}"
 
-    def check_columns(self, dataset: Dataset | DatasetView) -> None:
+    def check_columns(self, dataset: OwnedDataset) -> None:
         """Raise DataError unless each party holds the same range of columns as during the fit.
 
         Default feature names would match even if the parties were in a different order.
         """
-        for owner in getattr(dataset, "owners", ()):
-            start, stop = self.columns.get(owner.name, owner.columns)
-            if (start, stop) != owner.columns:
+        for owner in dataset.owners:
+            fitted = self.columns.get(owner.name, owner.columns)
+            # Empty ranges are equal, so a party without columns may be anywhere in the list.
+            if range(*fitted) != range(*owner.columns):
                 raise DataError(
-                    f"party {owner.name!r} has columns {owner.columns[0]} to "
-                    f"{owner.columns[1] - 1} of {dataset.url}, and had {start} to {stop - 1} in "
-                    "the fit: open the stores in the order of the fit"
+                    f"party {owner.name!r} has {_describe_columns(*owner.columns)} of "
+                    f"{dataset.url}, and had {_describe_columns(*fitted).removeprefix('columns ')} "
+                    "in the fit: open the stores in the order of the fit"
                 )
+
+
+def _describe_columns(start: int, stop: int) -> str:
+    return f"columns {start} to {stop - 1}" if stop > start else "no columns"
 
 
 def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:

@@ -8,6 +8,8 @@ In the other two formats, every block contains all columns, and ``X`` is a group
 - Categorical: ``X/codes`` of shape (n, c) holds the category codes, and ``X/numbers`` of shape
   (n, m) holds the numeric features, if there are any.
 
+The store of a party that has no columns has no ``X`` at all.
+
 Each format is a class that defines how a block is split among these arrays and reassembled.
 """
 
@@ -267,10 +269,38 @@ class CategoricalFeatures(Features):
         return {"numbers": self.n_numbers, "categories": self.categories}
 
 
+@dataclass(frozen=True)
+class NoFeatures(Features):
+    """The format of a party that has no columns. Its blocks are empty, and are not stored."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return ()
+
+    def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
+        return BlockGrid.without_columns(n_rows, arrays["ids"].chunks[0])
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        return ()
+
+    def divide(self, block: Any) -> tuple[Any, ...]:
+        return ()
+
+    def read_sample(self, arrays: Arrays, n_columns: int) -> NDArray[Any]:
+        return np.empty((arrays["sample/index"].shape[0], 0), self.dtype)
+
+    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
+        chunks = grid.row_chunks, grid.column_chunks
+        array: da.Array = da.zeros((grid.n_rows, 0), chunks=chunks, dtype=self.dtype, name=name)
+        return array
+
+
 def features_of(manifest: dict[str, Any]) -> Features:
     """Return the storage format of a dataset's features, given the metadata of its store."""
     entries = manifest["features"]
     dtype = np.dtype(manifest["dtype"])
+    if manifest["n_columns"] == 0:
+        return NoFeatures(dtype)
     if "categories" in entries:
         return CategoricalFeatures(dtype, entries["numbers"], dict(entries["categories"]))
     if "values" in entries:

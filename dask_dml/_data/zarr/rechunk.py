@@ -81,7 +81,9 @@ class Stored:
 
     @property
     def chunk_bytes(self) -> int:
-        """In-memory size of the largest block of features."""
+        """In-memory size of the largest block of features, or of ids if there are no features."""
+        if self.grid.n_columns == 0:
+            return _ID_BYTES * max(self.grid.row_chunks)
         rows_bytes = max(self.features.block_nbytes(self.grid))
         return -(-rows_bytes * max(self.grid.column_chunks) // self.grid.n_columns)
 

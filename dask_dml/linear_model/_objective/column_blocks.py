@@ -347,6 +347,8 @@ def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
     `gram`, shape (K, p_c, p_c), is the Hessian of the loss summed over all rows. See
     `Preconditioner` for `multiplier` and `strength`.
     """
+    if gram.size == 0:  # a party without columns
+        return gram
     hessian = multiplier * gram
     indices = np.arange(hessian.shape[1])
     hessian[:, indices, indices] += strength
