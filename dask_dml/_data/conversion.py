@@ -19,6 +19,7 @@ from dask.base import is_dask_collection, tokenize
 from numpy.typing import NDArray
 
 from dask_dml._compat.xarray import is_unread
+from dask_dml._data.cf_encoding import refuse_undecoded
 from dask_dml._data.compute import run
 from dask_dml._data.dask_arrays import (
     LazyRows,
@@ -73,6 +74,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
                 f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
                 f"{argument}.to_dask_dataframe()[[...]]"
             )
+        refuse_undecoded(values, argument)
         if is_unread(values):
             chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
             # We read from a shallow copy, because xarray caches an array once it is read in full.
@@ -103,6 +105,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
             "for example with dask.array.from_delayed or bag.to_dataframe()"
         )
     if all(hasattr(values, name) for name in ("chunks", "shape", "dtype", "__getitem__")):
+        refuse_undecoded(values, argument)
         return as_chunked_array(values, values.chunks)
     return as_pandas(values)
 
