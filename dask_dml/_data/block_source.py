@@ -39,6 +39,7 @@ from dask_dml._data.dask_arrays import (
     with_known_chunks,
 )
 from dask_dml._data.dtypes import default_names
+from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     ColumnBlocks,
@@ -271,8 +272,9 @@ def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawB
 
 
 def make_raw_block(values: Sequence[Any]) -> RawBlock:
-    """Build a block from (X,), (X, y) or (X, y, sample_weight)."""
-    return RawBlock(*values, *(None for _ in range(3 - len(values))))
+    """Build a block from (X,), (X, y) or (X, y, sample_weight), with NaN for masked values."""
+    filled = map(fill_masked, values, RawBlock._fields)
+    return RawBlock(*filled, *(None for _ in range(3 - len(values))))
 
 
 @dataclass(frozen=True, eq=False)
@@ -371,9 +373,9 @@ class DaskSource:
         """Return a tuple of Delayed for each chunk of X, in row-major order.
 
         The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
-        and ``(X,)`` in the other column chunks.
+        and ``(X,)`` in the other column chunks. Pass the computed values to `make_raw_block`.
         """
-        chunks = delayed_chunks(*self.arrays)
+        chunks = delayed_chunks(*map(unfilled_if_persisted, self.arrays))
         X = np.hstack(chunks[: len(self.parts)])
         # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
         targets = zip(*(column.ravel() for column in chunks[len(self.parts) :]), strict=True)

@@ -46,7 +46,8 @@ from dask_dml._data.dtypes import (
     object_block,
     plain_values,
 )
-from dask_dml._data.parties.results import PartyArray
+from dask_dml._data.masks import fill_masked_chunks, widen_and_fill
+from dask_dml._data.parties.results import PartyArray, is_federated
 from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
 from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.typing import Array
@@ -83,12 +84,10 @@ def unwrap_array(values: Any, argument: str) -> Any:
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
     if isinstance(values, np.ma.MaskedArray):
-        return _fill_masked(values)
-    if isinstance(values, da.Array) and isinstance(values._meta, np.ma.MaskedArray):
-        dtype = _fill_masked(np.ma.masked_all(1, values.dtype)).dtype
-        fill: Any = _fill_masked
-        meta = np.empty((0,) * values.ndim, dtype)
-        return da.map_blocks(fill, values, dtype=dtype, meta=meta)
+        return widen_and_fill(values)
+    # Dask could run a further task of federated data on another party's worker.
+    if type(values) in (da.Array, LazyRows) and not is_federated(values):
+        return fill_masked_chunks(values, argument)
     if is_dask_frame(values):
         # A frame made by `EncodedRows.to_frame` remembers its source array. That array is valid
         # only if the frame has not been modified in place since, which would change its token.
@@ -96,7 +95,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return rows if token == tokenize(values) else values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
-        return LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
+        modified = LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
+        return fill_masked_chunks(modified, argument)
     if isinstance(values, np.ndarray | da.Array):
         return values
     if is_dask_collection(values):
@@ -106,19 +106,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
         )
     if all(hasattr(values, name) for name in ("chunks", "shape", "dtype", "__getitem__")):
         refuse_undecoded(values, argument)
-        return as_chunked_array(values, values.chunks)
+        return fill_masked_chunks(as_chunked_array(values, values.chunks), argument)
     return as_pandas(values)
-
-
-def _fill_masked(values: Any) -> NDArray[Any]:
-    """Replace masked values with NaN, or with None in non-numeric arrays."""
-    plain: NDArray[Any] = np.ma.getdata(values)
-    if np.ma.is_masked(values):
-        is_number = plain.dtype.kind in "biuf"
-        dtype, missing = (np.float64, np.nan) if is_number else (object, None)
-        plain = plain.astype(dtype)
-        plain[np.ma.getmaskarray(values)] = missing  # `filled(None)` would write a default string
-    return plain
 
 
 def warn_of_order(*given: Any) -> None:

@@ -48,7 +48,7 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
     # We therefore convert every chunk to a NumPy array explicitly.
     array: da.Array = pieces.map_blocks(
-        np.asarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
+        np.asanyarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
     )
     return array
 
@@ -67,7 +67,7 @@ class Sliced:
         return self.values[rows]
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
-        return np.asarray(self.values[...], dtype)
+        return np.asanyarray(self.values[...], dtype)
 
     def __dask_tokenize__(self) -> str:
         return self.name

@@ -33,6 +33,7 @@ from dask_dml._data.block_source import (
     slice_block,
 )
 from dask_dml._data.chunking import MIN_PARTS
+from dask_dml._data.packing import packed_tasks
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._supervision.client import current_client, is_in_task, wait_for_futures
@@ -109,7 +110,7 @@ def load_into_this_process(source: Source) -> Source | None:
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:
     chunks = source.chunks()
-    futures = client.compute([part for chunk in chunks for part in chunk])
+    futures = client.compute(packed_tasks([part for chunk in chunks for part in chunk]))
     try:
         wait_for_futures(client, futures, _FETCH_S)
         if any(future.status != "finished" for future in futures):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from distributed import Future, get_worker
 
-from dask_dml._data.block_source import RawBlock, read_ahead
+from dask_dml._data.block_source import make_raw_block, read_ahead
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask, TaskRecord
 from dask_dml._engine.query import (
     Node,
@@ -186,7 +186,7 @@ class ColumnTask:
 
     def read(self) -> Iterator[tuple[int, int, Any, Any]]:
         """Yield (block, part, function, values) for each column block, loading it if needed."""
-        raw = (x if callable(x) else RawBlock(x, None, None) for x in self.X)
+        raw = (x if callable(x) else make_raw_block([x]) for x in self.X)
         blocks: Iterator[Any] = read_ahead(raw, self.n_ahead)
         for block, part in self.column_blocks:
             # Binding the values to a variable would keep them in memory during the next read.

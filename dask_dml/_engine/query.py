@@ -19,7 +19,7 @@ from functools import cache, reduce
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
-from dask_dml._data.block_source import RawBlock, RowRange, Source, slice_block
+from dask_dml._data.block_source import RawBlock, RowRange, Source, make_raw_block, slice_block
 from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._matrix.operations import ColumnBlocks, column_edges
 from dask_dml._supervision.fault_events import FaultEvent
@@ -427,7 +427,7 @@ def cut_block(
     number: int, X: Any, y: Any, sample_weight: Any, rows: RowRange, kept: Mapping[str, Any] | None
 ) -> Block:
     """Create a block from a range of rows of a chunk."""
-    return Block(number, *slice_block(RawBlock(X, y, sample_weight), rows), kept or {})
+    return Block(number, *slice_block(make_raw_block([X, y, sample_weight]), rows), kept or {})
 
 
 class Stopwatch:

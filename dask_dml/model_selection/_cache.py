@@ -14,6 +14,7 @@ from typing import Any
 from uuid import uuid4
 
 import dask
+import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
@@ -28,6 +29,7 @@ from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._data.zarr.overwrite import check_checkpoint_folder
@@ -75,6 +77,7 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
 def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     warn_of_order(*inputs)
     opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
+    opened = [unfilled_if_persisted(v) if isinstance(v, da.Array) else v for v in opened]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
     # The inputs' graphs are left unoptimised, so that a task shared by X and y runs only once.
     grids = [_to_parts(opened[n]) for n in lazy]
@@ -138,7 +141,7 @@ def _assemble(like: Any, parts: NDArray[Any]) -> Any:
 
         loaded = [delayed(unchanged)(part) for part in parts]
         return dd.from_delayed(loaded, like._meta, like.divisions, verify_meta=False)
-    array = join_chunks(parts.ravel().tolist(), unchanged, like.chunks, like._meta)
+    array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
     return with_known_chunks(array)[0]
 
 
