@@ -16,10 +16,12 @@ from scipy.special import logsumexp
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.compute import compute
-from dask_dml._data.conversion import check_finite
+from dask_dml._data.conversion import check_finite, unwrap_if_array
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
@@ -142,8 +144,12 @@ class _NaiveBayes(Estimator):
 
         The batch must fit in the memory of this process.
         """
-        X, y, sample_weight = compute(X, y, sample_weight)
+        check_coordinates(self, X)
+        coordinates = self._coordinates or read_coordinates(X)
+        given = {"X": X, "y": y, "sample_weight": sample_weight}
+        X, y, sample_weight = compute(*(unwrap_if_array(v, name) for name, v in given.items()))
         super().partial_fit(X, y, classes, sample_weight)
+        remember_coordinates(self, coordinates)
         self.n_passes_ = 1.0
         return self
 

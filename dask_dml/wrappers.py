@@ -27,6 +27,7 @@ from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.runtime import default_runtime
@@ -34,6 +35,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import DaskSource, dask_source
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import (
     align_row_chunks,
     delayed_chunks,
@@ -50,6 +52,7 @@ from dask_dml._data.dask_frames import (
 )
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
+from dask_dml._data.masks import widen_and_fill
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.local_executor import LocalExecutor
@@ -106,6 +109,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     predict_proba_meta: Any = None
     transform_meta: Any = None
 
+    _coordinates = None  # see `remember_coordinates`; an annotation would make it a parameter
+
     predict = _by_blocks("predict", "the predictions")
     predict_proba = _by_blocks("predict_proba", "the class probabilities")
     predict_log_proba = _by_blocks("predict_log_proba", "the class log-probabilities")
@@ -127,6 +132,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         X, y, *given = to_memory(rows.X, rows.y, *options.values())
         X = as_standard(X, names)
         self.estimator.fit(X, y, **dict(zip(options, given, strict=True)))
+        remember_coordinates(self, rows.coordinates)
         return self
 
     @supervised
@@ -141,6 +147,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         X, y, sample_weight : see the estimator
         """
         model, rows = self._model, _open_rows(X, y, sample_weight)
+        check_coordinates(self, X)
         scoring = _default_scoring(model) if self.scoring is None else self.scoring
         scorer = check_scoring(model, scoring)
         weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
@@ -196,8 +203,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         model = self._model
         check_is_fitted(model)
         rows = _open_rows(open_for_model(model, X).frame if _are_files(X) else X)
+        check_coordinates(self, X)
         if not rows.is_lazy:
-            return getattr(model, method)(X)
+            return getattr(model, method)(widen_and_fill(X))
         blocks = open_blocks(rows.X)
         encoding = getattr(blocks, "encoding", None)
         frame = encoding.frame if encoding is not None and encoding.is_raw else None
@@ -311,12 +319,18 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         IncompatibleError
             If the estimator has no `partial_fit`.
         """
-        return self._learn(clone(self.estimator), X, y, options)
+        self._learn(clone(self.estimator), X, y, options)
+        remember_coordinates(self, read_coordinates(X))
+        return self
 
     def partial_fit(self, X: Any, y: Any = None, **options: Any) -> Self:
         """Continue training on more data; see `fit`."""
-        is_fitted = "estimator_" in vars(self)
-        return self._learn(self._model if is_fitted else clone(self.estimator), X, y, options)
+        if "estimator_" not in vars(self):
+            return self.fit(X, y, **options)
+        check_coordinates(self, X)
+        self._learn(self._model, X, y, options)
+        remember_coordinates(self, self._coordinates or read_coordinates(X))
+        return self
 
     def _learn(self, model: Any, X: Any, y: Any, options: Mapping[str, Any]) -> Self:
         name, options = type(model).__name__, dict(options)

@@ -6,7 +6,6 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-import dask.array as da
 import numpy as np
 import pandas as pd
 import scipy.sparse
@@ -19,9 +18,10 @@ from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.compute import run
-from dask_dml._data.conversion import unwrap_array
+from dask_dml._data.conversion import unwrap_if_array
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.masks import widen_and_fill
 from dask_dml._data.parties.results import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
 
@@ -57,7 +57,7 @@ def to_memory(*given: Any) -> list[Any]:
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]
     # Graph optimization is disabled, so that tasks shared between the values run only once.
     tasks = [np.array(opened[n].to_delayed(optimize_graph=False)).tolist() for n in lazy]
-    computed = list(given)
+    computed = [*map(widen_and_fill, given)]
     for n, parts in zip(lazy, run(tasks, is_local=False) if tasks else (), strict=True):
         if is_dask_frame(opened[n]):
             from dask.dataframe.dispatch import concat
@@ -106,8 +106,7 @@ def _open(values: Any) -> Any:
         return freeze_frames(values)[0]
     if isinstance(values, BaseDataset | TransformedRows):
         return open_rows(values).collections("an estimator or scorer of another package").X
-    is_array = isinstance(values, da.Array) or hasattr(values, "chunks")
-    return unwrap_array(values, "X") if is_array else values
+    return unwrap_if_array(values, "X")
 
 
 def _join(parts: Any, axis: int) -> Any:

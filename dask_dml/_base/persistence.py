@@ -378,6 +378,8 @@ def _get_custom_class(name: str) -> Any:
 class SavedWhole:
     """Mixin for transformers, which are saved with all of their attributes."""
 
+    _coordinates: list[str] | None = None  # see `remember_coordinates`
+
     def _state(self) -> dict[str, Any]:
         """Return the parameters and fitted attributes to save."""
         return dict(vars(self))
@@ -406,6 +408,7 @@ class Storable(BaseEstimator):
     # the coefficients was loaded, `_slice_owner` is that party's name.
     _ownership: Ownership | None = None
     _slice_owner: str | None = None
+    _coordinates: list[str] | None = None  # see `remember_coordinates`
 
     if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
 
@@ -472,6 +475,7 @@ class Storable(BaseEstimator):
             "environment": getattr(self, "environment_", None) or describe_environment(),
             "n_features": int(self.n_features_in_),
             "feature_names": None if names is None else [str(name) for name in names],
+            **({"coordinates": self._coordinates} if self._coordinates else {}),
             "classes": classes,
             "ownership": self._ownership,
             **{name: np.asarray(getattr(self, f"{name}_")) for name in self._fitted},
@@ -498,6 +502,9 @@ class Storable(BaseEstimator):
         for name, value in dict(state.get("fitted") or {}).items():
             require(_is_fitted_name(name), name)
             setattr(self, name, value)
+        if (coordinates := state.get("coordinates")) is not None:
+            require(len(coordinates) == state["n_features"], "coordinates")
+            self._coordinates = [*map(str, coordinates)]
         if (labels := state["classes"]) is not None:
             self.classes_ = np.asarray(labels["values"], dtype=labels["dtype"])
         if state["feature_names"] is not None:

@@ -19,6 +19,9 @@ class Parties(NamedTuple):
 class BaseDataset:
     """Base class of `Dataset`, and of the subsets and joins of datasets."""
 
+    url: str
+    feature_names: list[str]
+
     @property
     def parties(self) -> Parties | None:
         """The parties of a join that was opened with ``owners=``, and otherwise None."""

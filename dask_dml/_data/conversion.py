@@ -110,6 +110,12 @@ def unwrap_array(values: Any, argument: str) -> Any:
     return as_pandas(values)
 
 
+def unwrap_if_array(values: Any, argument: str) -> Any:
+    """Like `unwrap_array`, but leave tables and all other values as they are."""
+    is_array = isinstance(values, np.ndarray) or hasattr(values, "chunks")
+    return unwrap_array(values, argument) if is_array else values
+
+
 def warn_of_order(*given: Any) -> None:
     """Warn if in-memory values are passed together with a shuffled dask frame.
 

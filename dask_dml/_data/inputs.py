@@ -25,6 +25,7 @@ from dask_dml._data.conversion import (
     refuse_missing,
     unwrap_array,
 )
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import (
     align_row_chunks,
     as_chunked_array,
@@ -86,6 +87,7 @@ def open_rows(
     StoreError
         If X names a store that cannot be opened.
     """
+    coordinates = read_coordinates(X, argument)
     if reads_files:
         from dask_dml._data.io.read_frame import are_table_files, read_frame
 
@@ -104,10 +106,14 @@ def open_rows(
         X = unwrap_array(X, argument)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
-    rows = Rows(X, unwrap_array(y, "y"), unwrap_array(sample_weight, "sample_weight"))
-    if rows.dataset is not None:
-        require_features(rows.dataset)
-    return rows
+    if isinstance(X, BaseDataset):
+        require_features(X)
+    return Rows(
+        X,
+        unwrap_array(y, "y"),
+        unwrap_array(sample_weight, "sample_weight"),
+        coordinates=coordinates,
+    )
 
 
 def open_with_target(X: Any, y: Any) -> tuple[Any, Any]:
@@ -137,6 +143,7 @@ class Rows:
     y: Any = None
     sample_weight: Any = None
     offset: Any = None  # a number for each row that is added to a model's raw predictions
+    coordinates: list[str] | None = None  # the labels of a DataArray's columns
 
     @cached_property
     def dataset(self) -> Any:

@@ -18,6 +18,8 @@ _FILLED_PREFIX = "fill-masked-"
 
 def widen_and_fill(values: Any) -> Any:
     """Like `fill_masked`, but convert to float64 or object if any value is masked."""
+    if not isinstance(values, np.ma.MaskedArray):
+        return values
     dtype = np.dtype(np.float64 if values.dtype.kind in "biuf" else object)
     return fill_masked(values, dtype=dtype)
 

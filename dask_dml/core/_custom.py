@@ -15,6 +15,7 @@ from typing import Any, Self, TypeVar
 import numpy as np
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.coordinates import check_coordinates
 from dask_dml._data.dask_arrays import flatten_samples
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
@@ -130,6 +131,7 @@ def ask(
     """
     rows, form = open_samples(estimator, X, y, sample_weight)
     check_sample_shape(estimator, form)
+    check_coordinates(estimator, X)
     guarded = [_GuardedStep(step, form) for step in steps]
     return estimator._ask(_GuardedQuery(query, form), rows.X, rows.y, rows.sample_weight, guarded)
 
@@ -171,6 +173,7 @@ def map_rows(estimator: Estimator, function: Callable[[Any], Any], X: Any, meta:
     """
     rows, form = open_samples(estimator, X)
     check_sample_shape(estimator, form)
+    check_coordinates(estimator, X)
     if meta is None:
         with np.errstate(all="ignore"):
             meta = function(form.features(np.zeros((1, estimator.n_features_in_), rows.dtype)))

@@ -24,6 +24,7 @@ from sklearn.base import ClassifierMixin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import Storable, get_object_state
 from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
@@ -400,7 +401,8 @@ class Estimator(FitsNearWorkers, Storable):
         return track_call(self, self._runtime().client, self.callbacks if is_fit else ())
 
     def _set_columns(self, rows: Rows, n_columns: int) -> None:
-        """Set `n_features_in_` and `feature_names_in_`."""
+        """Set `n_features_in_` and `feature_names_in_`, and remember the column coordinates."""
+        remember_coordinates(self, rows.coordinates)
         self.n_features_in_ = n_columns
         if rows.names is not None:
             self.feature_names_in_ = np.asarray(rows.names, dtype=object)
@@ -544,7 +546,9 @@ class Estimator(FitsNearWorkers, Storable):
             self._check_names(rows.X)
         else:
             self._check_dataset(rows.dataset)
-        return rows
+        check_coordinates(self, X if rows.dataset is None else rows.dataset)
+        # `partial_fit` must not forget the coordinates after a batch that has none.
+        return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 
     def _pin_to_parties(self, values: Any, X: Any) -> Any:
         """If X is federated, compute values for its rows at the parties that own those rows."""

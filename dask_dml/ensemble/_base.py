@@ -16,6 +16,7 @@ from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._data.block_source import ArraySource, Source
@@ -216,6 +217,11 @@ class TreeEstimator(RunParameters, Estimator):
         )
         self._categories, self._fitted_link = FrameCategories(state["categories"]), self._link
 
+    def _open_training(self, X: Any, y: Any, sample_weight: Any) -> Rows:
+        if self.warm_start:
+            check_coordinates(self, X)
+        return open_rows(X, y, sample_weight)
+
     def _grow(self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]) -> Training:
         """Grow the trees, and set the fitted attributes that all ensembles share."""
         with self._track_call() as call:
@@ -225,7 +231,9 @@ class TreeEstimator(RunParameters, Estimator):
             initial, raw = self._get_initial_ensemble(rows, table, int(seed))
             self._has_offset, binned = rows.offset is not None, bin_source(raw, initial.binner)
             with (
-                self._open_run(BlockedRows(table, blocks=binned)) as opened,
+                self._open_run(
+                    BlockedRows(table, coordinates=self._coordinates, blocks=binned)
+                ) as opened,
                 closing(HelperThreads()) as helpers,
             ):
                 if not opened.executor.is_resident:
@@ -265,7 +273,7 @@ class TreeEstimator(RunParameters, Estimator):
         raw = replace(rows, X=self._categories.encode(rows.X)).source(self)
         if initial is None:
             initial = Ensemble(self._learn_bins(raw, seed), Trees.none(), np.empty(0))
-            self._set_columns(Rows(table), initial.binner.n_features)
+            self._set_columns(Rows(table, coordinates=rows.coordinates), initial.binner.n_features)
         else:
             self._check_width(len(raw.feature_names))
             self._warn_of_new_values(table, initial.binner, self._learn_bins(raw, seed))
@@ -349,6 +357,7 @@ class TreeEstimator(RunParameters, Estimator):
             return X  # The input has already been opened.
         if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
             check_is_fitted(self)
+        check_coordinates(self, X)
         if (encoded := self._categories.encode_few_rows(X)) is not None:
             self._check_names(X)
             return (

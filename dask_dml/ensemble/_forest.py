@@ -18,7 +18,6 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._data.block_source import ArraySource, DaskSource
 from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import map_rows
-from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._utils.param_validation import (
@@ -155,7 +154,7 @@ class BaseForest(TreeEstimator):
                 UserWarning,
                 stacklevel=4,
             )
-        training = self._grow(open_rows(X, y, sample_weight), self._make_solver)
+        training = self._grow(self._open_training(X, y, sample_weight), self._make_solver)
         # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
         # trees turns that sum into an average.
         trees = training.state.trees

@@ -23,6 +23,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
 from dask_dml._data.conversion import unwrap_array
+from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, check_offset, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
@@ -215,7 +216,10 @@ class BaseHistGradientBoosting(TreeEstimator):
             gradients or hessians.
         """
         self._check_arguments()
-        rows = replace(open_rows(X, y, sample_weight), offset=unwrap_array(offset, "offset"))
+        check_same_coordinates(X=X, X_val=X_val)
+        rows = replace(
+            self._open_training(X, y, sample_weight), offset=unwrap_array(offset, "offset")
+        )
         validation = self._open_validation_set(X_val, y_val, sample_weight_val, offset_val)
         if validation is not None and (offset is None) != (offset_val is None):
             raise IncompatibleError("with X_val, give both offset and offset_val, or neither")

@@ -23,6 +23,7 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.supervision import supervised
@@ -318,8 +319,9 @@ class TfidfTransformer(  # type: ignore[call-arg]
     def fit(self, X: Any, y: Any = None) -> Self:
         """Learn the IDF weights from a count matrix of shape (n_samples, n_features)."""
         rows = open_rows(X)
+        remember_coordinates(self, rows.coordinates)
         if not rows.is_lazy:
-            super().fit(X)
+            super().fit(rows.X)
             return self
         validate_params(self)
         counts = rows.features().rechunk({1: -1})
@@ -332,8 +334,9 @@ class TfidfTransformer(  # type: ignore[call-arg]
         """Transform a count matrix to TF-IDF, lazily for a Dask array or a dataset."""
         check_is_fitted(self)
         rows = open_rows(X)
+        check_coordinates(self, X)
         if not rows.is_lazy:
-            return super().transform(X, copy)
+            return super().transform(rows.X, copy)
         is_encoded = isinstance(rows.X, EncodedRows) and not rows.X.is_persisted
         counts: Any = rows.X.encoding if is_encoded else rows.features()
         # `idf_` may have been assigned without a fit, in which case `n_features_in_` is not set.

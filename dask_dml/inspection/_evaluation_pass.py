@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier
 from sklearn.utils import check_consistent_length
 
+from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.runtime import Runtime
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.columns.category_codes import as_table
@@ -201,6 +202,7 @@ def run_test_pass(
     model: Any, X: Any, y: Any = None, sample_weight: Any = None, target_name: str = "y"
 ) -> EvaluationData:
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
+    check_coordinates(model, X)
     X, y = open_with_target(open_for_model(model, X).frame if are_table_files(X) else X, y)
     opened = open_rows(X, y, sample_weight)
     if y is None and opened.dataset is None and getattr(opened.X, "dataset", None) is None:

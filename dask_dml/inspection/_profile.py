@@ -243,7 +243,7 @@ def profile(data: Any) -> Profile:
         dataset = open_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
         numbers, raw_columns = read_raw_table(rows.X) if is_raw_table(rows.X) else (rows.X, None)
-        given = read_rows(numbers, "data")
+        given = read_rows(numbers, "data", feature_names=rows.coordinates)
         columns = summarise(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)

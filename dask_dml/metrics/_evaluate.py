@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier, is_clusterer
 
+from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.runtime import default_runtime, get_runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.conversion import compute_known_columns
@@ -62,6 +63,7 @@ def evaluate(model: Any, X: Any, y: Any = None, sample_weight: Any = None) -> di
     >>> evaluate(LogisticRegression().fit(X, y), X, y)["accuracy"]
     1.0
     """
+    check_coordinates(model, X)
     rows = open_rows(X, y, sample_weight)
     columns = _open_scores(model, rows)
     if not can_reduce(columns):

@@ -30,6 +30,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.compute import REDUCTION_FAN_IN, run
 from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
+from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._data.dtypes import plain_values
 from dask_dml._data.parties.results import is_federated
@@ -296,6 +297,7 @@ def open_columns(**given: Any) -> dict[str, Any]:
     Pass them by the names that errors should use, in the order of the fields of `ScoredSamples`.
     Arguments that are None stay None.
     """
+    check_same_coordinates(**given)
     given = {name: unwrap_array(values, name) for name, values in given.items()}
     warn_of_order(*given.values())
     lazy = lazy_arrays(**{name: v for name, v in given.items() if is_dask_collection(v)})

@@ -19,6 +19,7 @@ from sklearn.utils import check_random_state
 
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import lazy_arrays
+from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import align_row_chunks, map_rows, with_known_chunks
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
@@ -54,10 +55,11 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         options = dict(signature.bind(*args, **kwargs).arguments)
+        check_same_coordinates(X=options["X"], Y=options.get("Y"))
         pair = [open_rows(options.pop(name, None), argument=name) for name in ("X", "Y")]
-        if not any(rows.is_lazy for rows in pair):
-            return function(*args, **kwargs)
         options |= options.pop("kwds", {})
+        if not any(rows.is_lazy for rows in pair):
+            return function(*(rows.X for rows in pair), **options)
         needed = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
         if needed and needed not in options:
             raise IncompatibleError(
@@ -135,6 +137,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     >>> argmin.tolist(), distances.tolist()
     ([0, 1], [1.0, 1.0])
     """
+    check_same_coordinates(X=X, Y=Y)
     rows, points = open_rows(X), open_rows(Y, argument="Y").features()
     points = run([points], is_local=False)[0] if isinstance(points, da.Array) else points
     if not rows.is_lazy:
@@ -187,8 +190,10 @@ def silhouette_score(
     0.9
     """
     rows = open_rows(X)
+    X = rows.X
+    labels = open_rows(labels, argument="labels").X
     if rows.is_lazy:
-        given = lazy_arrays(labels=open_rows(labels, argument="labels").X)
+        given = lazy_arrays(labels=labels)
         lazy = with_known_chunks(*align_row_chunks(X=rows.features(), **given).values())
         lengths = lazy[0].chunks[0]
         seed = int(check_random_state(random_state).randint(2**31 - 1))

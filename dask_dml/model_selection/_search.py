@@ -21,6 +21,7 @@ from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
 from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
 from dask_dml._base.jobs import FitsNearWorkers, near_workers
 from dask_dml._base.supervision import supervised
@@ -31,8 +32,10 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
 )
 from dask_dml._data.compute import compute
-from dask_dml._data.conversion import compute_columns
+from dask_dml._data.conversion import compute_columns, unwrap_if_array
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.masks import widen_and_fill
 from dask_dml._data.parse_warnings import warned_once
 from dask_dml._distributed.driver import current_driver
 from dask_dml._engine.checkpoint import Checkpoint
@@ -75,7 +78,7 @@ def _open_data(
     X, y, *metadata = (
         compute(v)[0] if isinstance(v, Delayed) else v for v in (X, y, *params.values())
     )
-    params, rows = dict(zip(params, metadata, strict=True)), open_rows(X)
+    params, rows = dict(zip(params, metadata, strict=True)), open_rows(X, y)
     stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
     with ExitStack() as stack:
         stack.enter_context(warned_once())
@@ -100,9 +103,12 @@ def _delegate_to_best_estimator(name: str) -> Any:
 
     @wraps(inherited)
     def method(self: _Search, X: Any) -> Any:
+        check_coordinates(self, X)
         best = getattr(self, "best_estimator_", None)
-        if takes_lazy_data(best) or not open_rows(X).is_lazy:
+        if takes_lazy_data(best):
             return inherited(self, X)
+        if not open_rows(X).is_lazy:
+            return inherited(self, widen_and_fill(X))
         return getattr(ParallelPostFit(best), name)(X)
 
     def is_available(self: _Search) -> bool:
@@ -122,6 +128,7 @@ class _Search(FitsNearWorkers):
     _checked_cv_orig: Any
     estimator: Any
     scorer_: Any
+    _coordinates = None  # see `remember_coordinates`
 
     predict = _delegate_to_best_estimator("predict")
     predict_proba = _delegate_to_best_estimator("predict_proba")
@@ -138,11 +145,15 @@ class _Search(FitsNearWorkers):
         grids = [getattr(self, name, None) for name in _GRIDS]
         with _open_data(self.estimator, X, y, params, grids) as data:
             self._search(*data)
+        remember_coordinates(self, read_coordinates(X))
         return self
 
     @supervised
     def score(self, X: Any, y: Any = None, **params: Any) -> Any:
         """Score the best estimator with `scoring`; `params` is metadata for the scorer."""
+        check_coordinates(self, X)
+        X = widen_and_fill(X)
+        y = unwrap_if_array(y, "y")
         rows, search = open_rows(X), copy(self)
         if rows.is_lazy and hasattr(self, "best_estimator_"):
             if rows.dataset is not None:
@@ -427,7 +438,10 @@ def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any
     [1.0, 1.0, 1.0]
     """
     with _open_arguments(estimator, X, y, options) as arguments, parallel_config(SharedPasses()):
-        return sklearn.model_selection.cross_validate(**arguments)
+        results = sklearn.model_selection.cross_validate(**arguments)
+    for fitted in results.get("estimator", ()):
+        remember_coordinates(fitted, read_coordinates(X))
+    return results
 
 
 @near_workers

@@ -28,6 +28,7 @@ from sklearn.utils import check_consistent_length, check_random_state
 
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array, warn_of_order
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
@@ -276,8 +277,11 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
     """Select ``rows`` from one input of `train_test_split`.
 
     ``given`` is the input as the user passed it, and ``array`` is its converted form. A Polars or
-    Arrow table is indexed through ``given``, so that the result keeps its type.
+    Arrow table is indexed through ``given``, so that the result keeps its type. So is a
+    DataArray that has column coordinates, which models compare.
     """
+    if read_coordinates(given):
+        return given[rows].copy(deep=False, data=array[rows])
     library = type(given).__module__.partition(".")[0]
     if library in ("polars", "pyarrow"):
         return given[rows] if library == "polars" else given.take(rows)

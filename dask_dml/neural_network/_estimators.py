@@ -125,7 +125,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if isinstance(rows.X, np.ndarray) and rows.X.dtype.itemsize <= 2 and has_integers:
             rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
         seed = int(check_random_state(self.random_state or 0).randint(2**31 - 1))
-        shuffled = _ShuffledRows(rows.X, rows.y, rows.sample_weight)
+        shuffled = _ShuffledRows(rows.X, rows.y, rows.sample_weight, coordinates=rows.coordinates)
         with single_threaded(), self._open_run(shuffled) as run:
             summary = run.summarise(DataSummaryQuery(self._target_kind, run.source.feature_names))
             self._check_rows(summary.total)

@@ -32,13 +32,15 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._data.columns.summaries import TableSummary, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
-from dask_dml._data.conversion import column_names, is_frame, unwrap_array
+from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
+from dask_dml._data.coordinates import is_data_array, read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, map_rows
 from dask_dml._data.dask_frames import (
     EncodedRows,
@@ -178,6 +180,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         -------
         self
         """
+        coordinates = read_coordinates(X)
         X = self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
@@ -185,7 +188,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         elif (hasattr(X, "columns") and 0 in X.shape) or (isinstance(X, list) and not X):
             raise DataError("X has no columns or no rows, and at least 1 of each is needed")
         else:
-            super().fit(X, y, **options)
+            super().fit(X, unwrap_if_array(y, "y"), **options)
+        remember_coordinates(self, coordinates)
         return self
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
@@ -193,9 +197,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         given, X = X, self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
-            return in_container(self._fit_transform_table(X, y), given, self)
-        with default_output(self):
-            result = super().fit_transform(X, y, **options)
+            result = self._fit_transform_table(X, y)
+        else:
+            with default_output(self):
+                result = super().fit_transform(X, unwrap_if_array(y, "y"), **options)
+        remember_coordinates(self, read_coordinates(given))
         return in_container(result, given, self)
 
     def transform(self, X: Any, **options: Any) -> Any:
@@ -216,6 +222,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """
         check_is_fitted(self)
         given, X = X, open_table(open_for_model(self, X).frame if are_table_files(X) else X)
+        check_coordinates(self, given if is_data_array(given) else X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._transform_table(X)
@@ -257,6 +264,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
         X = open_table(X)
+        remember_coordinates(self, None)  # scikit-learn may call `partial_fit` or `transform`.
         table = X.source if isinstance(X, FrameEncoding) else X
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)

@@ -15,7 +15,10 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array, has_fit_parameter
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.conversion import unwrap_if_array
+from dask_dml._data.coordinates import is_data_array, read_coordinates
 from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.dask_frames import FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._matrix.operations import empty_csr
@@ -140,6 +143,8 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
     [[1.0, 2.0], [3.0, 4.0]]
     """
 
+    _coordinates: list[str] | None = None  # see `remember_coordinates`
+
     def __init__(self, func: Callable[..., Any], *, validate: bool = False, **kw_args: Any) -> None:
         self.func, self.validate, self._names = func, validate, [*kw_args]
         self.__dict__.update(kw_args)
@@ -152,10 +157,14 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
     def fit(self, X: Any, y: Any = None) -> Self:
         """Record the number of features. `transform` also works without calling `fit`."""
         self.n_features_in_ = X.shape[1]
+        remember_coordinates(self, read_coordinates(X))
         return self
 
     def transform(self, X: Any) -> Any:
         """Apply the function to an array or a frame."""
+        check_coordinates(self, X)
+        opened = unwrap_if_array(X, "X")
+        X = X if is_data_array(X) else opened  # The function may use xarray's methods.
         if is_dask_frame(X):
             return map_partitions(self._apply, X)
         if not isinstance(X, da.Array):

@@ -2,16 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import wraps
+from inspect import signature
 from numbers import Real
 from typing import Any, Self
 
 import numpy as np
 import sklearn.preprocessing
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.supervision import supervised
 from dask_dml._data.columns.surrogate import SurrogateSample
-from dask_dml._data.conversion import compute_known_columns
+from dask_dml._data.conversion import compute_known_columns, unwrap_if_array
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml.preprocessing._base import NumberTransformer
+
+
+def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
+    """Make scikit-learn's `partial_fit` open and check its input like our other methods."""
+
+    @supervised
+    @wraps(method)
+    def partial_fit(self: NumberTransformer, X: Any, *args: Any, **options: Any) -> Any:
+        check_coordinates(self, X)
+        given = signature(method).bind(self, X, *args, **options).arguments
+        del given["self"]
+        method(self, **{name: unwrap_if_array(value, name) for name, value in given.items()})
+        remember_coordinates(self, self._coordinates or read_coordinates(X))
+        return self
+
+    return partial_fit
 
 
 class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
@@ -28,7 +49,7 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
     [[-1.0], [1.0]]
     """
 
-    partial_fit = supervised(sklearn.preprocessing.StandardScaler.partial_fit)
+    partial_fit = _wrap_partial_fit(sklearn.preprocessing.StandardScaler.partial_fit)
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None, **params: Any) -> Self:
         """Compute the mean and variance. ``sample_weight`` is only supported for in-memory data."""
@@ -68,7 +89,7 @@ class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
     [[0.0], [0.25], [1.0]]
     """
 
-    partial_fit = supervised(sklearn.preprocessing.MinMaxScaler.partial_fit)
+    partial_fit = _wrap_partial_fit(sklearn.preprocessing.MinMaxScaler.partial_fit)
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.counted)

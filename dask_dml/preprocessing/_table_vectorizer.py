@@ -19,6 +19,7 @@ from sklearn.utils.validation import (
     column_or_1d,
 )
 
+from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
@@ -42,6 +43,7 @@ from dask_dml._data.columns.schema import (
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
 from dask_dml._data.dtypes import are_named_rows, default_names
@@ -213,6 +215,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         check_is_fitted(self)
         check_choice(self, "on_mismatch", "warn", "raise")
         X = open_for_model(self, X).frame if are_table_files(X) else X
+        check_coordinates(self, X)
         table = _as_rows(X)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
             raise DataError(
@@ -344,6 +347,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
+        remember_coordinates(self, read_coordinates(X))
         return table, summary.partitions
 
     @property

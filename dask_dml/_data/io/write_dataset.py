@@ -19,6 +19,7 @@ from scipy.sparse import issparse
 from dask_dml._data.chunking import BlockGrid, Layout, make_grid
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import is_frame, lazy_arrays, unwrap_array
+from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import Sliced, delayed_chunks, with_known_chunks
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import (
@@ -219,6 +220,8 @@ def read_rows(
     Raises `DataError` if X is not 2-D, is empty or contains anything but real numbers, or if one of
     the ``columns`` is not 1-D or differs from X in length. Given ids, X may have a width of 0.
     """
+    if feature_names is None:
+        feature_names = read_coordinates(X, argument)
     X = unwrap_array(X, argument)
     given = {name: unwrap_array(v, name) for name, v in columns.items() if v is not None}
     is_local = not any(map(is_dask_collection, (X, *given.values())))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import dask.array as da
 
-from dask_dml._data.base_dataset import Parties
+from dask_dml._data.base_dataset import BaseDataset, Parties
 from dask_dml._data.chunking import Layout, as_html
 from dask_dml._data.indexing import DatasetView
 from dask_dml.errors import DataError
@@ -161,9 +161,9 @@ def require_target(dataset: Dataset | DatasetView) -> da.Array:
     return dataset.y
 
 
-def require_features(dataset: Dataset | DatasetView) -> None:
+def require_features(dataset: BaseDataset) -> None:
     """Raise DataError if a dataset has no columns."""
-    if dataset.n_columns == 0:
+    if not dataset.feature_names:
         raise DataError(
             f"{dataset.url} has no columns: open it together with the store of a party that holds "
             "features, open_dataset([store, other], join='id')"

@@ -1,0 +1,66 @@
+"""Lets a model remember the column coordinates of its training data, and compare later input.
+
+A class takes part by declaring ``_coordinates = None``. The coordinates are kept apart from
+`feature_names_in_`, with which scikit-learn would warn about every plain array.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from sklearn.pipeline import Pipeline
+
+from dask_dml._data.coordinates import compare_labels, read_coordinates
+from dask_dml._data.dtypes import default_names
+from dask_dml._utils.pipelines import flatten_pipeline
+
+
+def remember_coordinates(model: object, coordinates: list[str] | None) -> None:
+    """Record the training data's coordinates in a model, replacing those of an earlier fit."""
+    for receiver in _iter_receivers(model):
+        if not hasattr(type(receiver), "_coordinates"):  # an estimator of another library
+            continue
+        if coordinates is None:
+            vars(receiver).pop("_coordinates", None)
+        else:
+            receiver._coordinates = coordinates
+
+
+def check_coordinates(model: object, X: Any, argument: str = "X") -> None:
+    """Raise DataError if X labels its columns differently from the model's training data.
+
+    Coordinates are compared with coordinates or with column names. Comparing names with names is
+    left to the model, and columns without any label are matched by position.
+    """
+    coordinates = read_coordinates(X, argument)
+    for receiver in _iter_receivers(model):
+        fitted = receiver._coordinates if hasattr(type(receiver), "_coordinates") else None
+        if coordinates is None and fitted is None:
+            continue
+        compare_labels(
+            coordinates or _get_names(X),
+            fitted or getattr(receiver, "feature_names_in_", None),
+            argument=argument,
+            reference=f"the training data of {type(receiver).__name__}",
+        )
+
+
+def _get_names(X: Any) -> list[str] | None:
+    """Return the column names of a frame or a dataset, unless they merely count the columns."""
+    names = [*getattr(X, "columns", getattr(X, "feature_names", ()))]
+    is_named = all(isinstance(name, str) for name in names) and names != default_names(len(names))
+    return names if is_named else None
+
+
+def _iter_receivers(model: Any) -> Iterator[Any]:
+    """Yield the model, and the estimators within it that get its input unchanged."""
+    if isinstance(model, Pipeline):
+        inner = next(iter(flatten_pipeline(model)), None)
+    else:
+        yield model
+        attributes = getattr(model, "__dict__", {})
+        is_wrapper = hasattr(type(model), "_coordinates") and hasattr(type(model), "_model")
+        inner = model._model if is_wrapper else attributes.get("best_estimator_")
+    if inner is not None:
+        yield from _iter_receivers(inner)

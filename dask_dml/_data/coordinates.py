@@ -1,0 +1,102 @@
+"""Read and compare the coordinates of the columns of an xarray DataArray.
+
+Coordinates become one string for each column, so that they can be saved as JSON and compared with
+column names.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from datetime import date
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+
+from dask_dml._data.compute import compute
+from dask_dml.errors import DataError
+
+
+def is_data_array(values: object) -> bool:
+    """Whether values are an xarray DataArray."""
+    return type(values).__module__.startswith("xarray.") and type(values).__name__ == "DataArray"
+
+
+def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
+    """Return a label for each column of a 2-D DataArray, or None if X has no such coordinates.
+
+    Raises DataError if a label is repeated, because nobody could tell if its columns were swapped.
+    """
+    if not (is_data_array(X) and X.ndim == 2):
+        return None
+    dimension = X.dims[1]
+    if dimension not in X.indexes:
+        # A stacked array can only be stored without its index, which leaves one coordinate per
+        # level. If such coordinates repeat, they describe the columns but do not identify them.
+        levels = {name: each.data for name, each in X.coords.items() if each.dims == (dimension,)}
+        labels = _format_levels(dict(zip(levels, compute(*levels.values()), strict=True)))
+        return labels if labels and len(set(labels)) == len(labels) else None
+    index = X.indexes[dimension]
+    labels = _format_levels({name: index.get_level_values(name) for name in index.names})
+    if len(set(labels)) < len(labels):
+        label, count = Counter(labels).most_common(1)[0]
+        raise DataError(
+            f"{count} columns of {argument} have the coordinate {label!r} along {dimension!r}, "
+            "but each needs its own: correct the repeated or missing coordinates, or pass "
+            f"{argument}.data to match columns by position"
+        )
+    return labels
+
+
+def _format_levels(levels: Mapping[Any, Any]) -> list[str]:
+    import pandas as pd
+
+    parts = []
+    for name in sorted(levels, key=str):
+        # On a square grid, only the names tell stack(cell=("x", "y")) from stack(cell=("y", "x")).
+        prefix = f"{name}=" if len(levels) > 1 else ""
+        codes, distinct = pd.factorize(np.asarray(levels[name]), use_na_sentinel=False)
+        texts = np.array([prefix + _format_value(value) for value in distinct], dtype=object)
+        parts.append(texts[codes])
+    return [*map(", ".join, zip(*parts, strict=True))]
+
+
+def _format_value(value: object) -> str:
+    """Format equal values alike, whichever dtype or unit of time a file has given them."""
+    import pandas as pd
+
+    if isinstance(value, np.datetime64 | date):
+        return pd.Timestamp(value).isoformat().removesuffix("T00:00:00")
+    if isinstance(value, np.timedelta64):
+        return str(pd.Timedelta(value))
+    if isinstance(value, float | np.floating) and value.is_integer():
+        return str(int(value))
+    if isinstance(value, bytes):
+        return value.decode(errors="backslashreplace")
+    return str(value)
+
+
+def check_same_coordinates(**arrays: object) -> None:
+    """Raise DataError if DataArrays, whose columns will be paired, label them differently."""
+    labelled = [(name, own) for name, X in arrays.items() if (own := read_coordinates(X, name))]
+    for (reference, expected), (argument, given) in pairwise(labelled):
+        compare_labels(given, expected, argument=argument, reference=reference)
+
+
+def compare_labels(
+    given: Sequence[str] | None, expected: Sequence[str] | None, *, argument: str, reference: str
+) -> None:
+    """Raise DataError if ``argument`` and ``reference`` both label their columns, and differ."""
+    if given is None or expected is None or list(given) == list(expected):
+        return
+    if len(given) != len(expected):
+        difference = f"it has {len(given)} features instead of {len(expected)}"
+    else:
+        column = next(j for j, label in enumerate(given) if label != expected[j])
+        difference = f"column {column} is {given[column]!r} instead of {expected[column]!r}"
+    fault = "are in another order than" if set(given) == set(expected) else "differ from"
+    raise DataError(
+        f"the column coordinates of {argument} {fault} those of {reference}; {difference}: select "
+        f"the same columns in the same order, for example with {argument}.sel(...)"
+    )
