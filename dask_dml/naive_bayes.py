@@ -22,6 +22,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._data.compute import compute
 from dask_dml._data.conversion import check_finite, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
+from dask_dml._data.dask_arrays import refuse_extra_dimensions
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import get_parties, open_rows
 from dask_dml._data.targets import TargetKind
@@ -144,6 +145,7 @@ class _NaiveBayes(Estimator):
 
         The batch must fit in the memory of this process.
         """
+        refuse_extra_dimensions(X)
         check_coordinates(self, X)
         coordinates = self._coordinates or read_coordinates(X)
         given = {"X": X, "y": y, "sample_weight": sample_weight}

@@ -79,6 +79,17 @@ def with_whole_samples(X: da.Array) -> da.Array:
     return X if X.npartitions == X.numblocks[0] else whole
 
 
+def refuse_extra_dimensions(X: Any, argument: str = "X") -> None:
+    """Raise DataError if X has more than two dimensions, and show how to make a matrix of it."""
+    if getattr(X, "ndim", 0) > 2:
+        raise DataError(
+            f"{argument} must have 2 dimensions, found {X.ndim}: shape {X.shape}. Keep the samples "
+            f"in the first and combine the others, with "
+            f"{argument}.stack(feature={argument}.dims[1:]) "
+            f"for an xarray.DataArray, or else {argument}.reshape(len({argument}), -1)"
+        )
+
+
 def flatten_samples(X: Any) -> Any:
     """Reshape an array of shape (n, ...) to (n, p). A dask array keeps its row chunks."""
     width = math.prod(X.shape[1:])

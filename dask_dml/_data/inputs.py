@@ -32,6 +32,7 @@ from dask_dml._data.dask_arrays import (
     known_lengths,
     map_rows,
     ravel_column,
+    refuse_extra_dimensions,
 )
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
@@ -255,6 +256,7 @@ class Rows:
         scikit-learn, whose errors name ``estimator``. Federated data that must stay on its parties'
         workers is rejected, because Dask could compute the returned array on any worker.
         """
+        refuse_extra_dimensions(self.X)
         if self.is_lazy:
             operation = "this function" if estimator is None else type(estimator).__name__
             return lazy_arrays(X=self.collections(operation).X)["X"]
@@ -290,6 +292,7 @@ class Rows:
 
         ``estimator`` determines which kinds of target are accepted.
         """
+        refuse_extra_dimensions(self.X)
         if self.y is None and estimator._target_kind is TargetKind.NONE:
             return self.without_target().source(estimator)
         y, weight = self.target_and_weight(estimator)

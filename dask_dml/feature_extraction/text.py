@@ -36,7 +36,7 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._data.columns.summaries import sum_partitions
 from dask_dml._data.compute import run_sum
-from dask_dml._data.dask_arrays import delayed_chunks
+from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DataError
@@ -319,6 +319,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
     def fit(self, X: Any, y: Any = None) -> Self:
         """Learn the IDF weights from a count matrix of shape (n_samples, n_features)."""
         rows = open_rows(X)
+        refuse_extra_dimensions(rows.X)
         remember_coordinates(self, rows.coordinates)
         if not rows.is_lazy:
             super().fit(rows.X)
@@ -334,6 +335,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         """Transform a count matrix to TF-IDF, lazily for a Dask array or a dataset."""
         check_is_fitted(self)
         rows = open_rows(X)
+        refuse_extra_dimensions(rows.X)
         check_coordinates(self, X)
         if not rows.is_lazy:
             return super().transform(rows.X, copy)

@@ -41,7 +41,7 @@ from dask_dml._data.columns.summaries import TableSummary, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
-from dask_dml._data.dask_arrays import known_lengths, map_rows
+from dask_dml._data.dask_arrays import known_lengths, map_rows, refuse_extra_dimensions
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
@@ -76,6 +76,7 @@ def open_table(X: Any) -> Any:
     if isinstance(X, FrameEncoding):
         return X
     rows = open_rows(X, reads_files=True)
+    refuse_extra_dimensions(rows.X)
     X = rows.collections("preprocessing").X
     dataset = rows.dataset
     lengths = None

@@ -16,6 +16,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
+from dask_dml._data.dask_arrays import refuse_extra_dimensions
 from dask_dml.preprocessing._base import NumberTransformer
 
 
@@ -25,6 +26,7 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
     @supervised
     @wraps(method)
     def partial_fit(self: NumberTransformer, X: Any, *args: Any, **options: Any) -> Any:
+        refuse_extra_dimensions(X)
         check_coordinates(self, X)
         given = signature(method).bind(self, X, *args, **options).arguments
         del given["self"]

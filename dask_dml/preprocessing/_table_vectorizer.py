@@ -44,7 +44,7 @@ from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions,
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import known_lengths
+from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
 from dask_dml._data.dtypes import are_named_rows, default_names
 from dask_dml._data.inputs import Rows, open_rows
@@ -468,6 +468,7 @@ def _as_table(X: Any) -> Any:
             f"TableVectorizer takes a table or its files, but got {X!r}: a dataset is already "
             "numeric, so pass it to the model directly"
         )
+    refuse_extra_dimensions(rows.X)
     X = X if is_dask_frame(X) else rows.X
     if hasattr(X, "columns") and not isinstance(X, EncodedRows):
         return X

@@ -20,7 +20,12 @@ from dask_dml._data.chunking import BlockGrid, Layout, make_grid
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import Sliced, delayed_chunks, with_known_chunks
+from dask_dml._data.dask_arrays import (
+    Sliced,
+    delayed_chunks,
+    refuse_extra_dimensions,
+    with_known_chunks,
+)
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import (
     check_numeric,
@@ -280,6 +285,7 @@ def _cut_local(X: Any, argument: str, chunks: Any, layout: Layout) -> da.Array:
 
 
 def _check_shape(X: Any, argument: str) -> None:
+    refuse_extra_dimensions(X, argument)
     if X.ndim != 2:
         raise DataError(f"{argument} must have 2 dimensions, found shape {X.shape}")
     if X.shape[0] == 0:
