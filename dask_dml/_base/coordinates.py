@@ -7,12 +7,15 @@ A class takes part by declaring ``_coordinates = None``. The coordinates are kep
 from __future__ import annotations
 
 from collections.abc import Iterator
+from os import PathLike
 from typing import Any
 
 from sklearn.pipeline import Pipeline
 
 from dask_dml._data.coordinates import compare_labels, read_coordinates
 from dask_dml._data.dtypes import default_names
+from dask_dml._data.inputs import open_rows
+from dask_dml._data.io.read_frame import are_table_files
 from dask_dml._utils.pipelines import flatten_pipeline
 
 
@@ -48,6 +51,8 @@ def check_coordinates(model: object, X: Any, argument: str = "X") -> None:
 
 def _get_names(X: Any) -> list[str] | None:
     """Return the column names of a frame or a dataset, unless they merely count the columns."""
+    if isinstance(X, str | PathLike) and not are_table_files(X):
+        X = open_rows(X).X
     names = [*getattr(X, "columns", getattr(X, "feature_names", ()))]
     is_named = all(isinstance(name, str) for name in names) and names != default_names(len(names))
     return names if is_named else None

@@ -542,11 +542,11 @@ class Estimator(FitsNearWorkers, Storable):
         """Open the input data, and check its feature names against those seen during fit."""
         check_is_fitted(self)
         rows = open_rows(X, y, sample_weight)
+        check_coordinates(self, X if rows.dataset is None else rows.dataset)
         if rows.dataset is None:
             self._check_names(rows.X)
         else:
             self._check_dataset(rows.dataset)
-        check_coordinates(self, X if rows.dataset is None else rows.dataset)
         # `partial_fit` must not forget the coordinates after a batch that has none.
         return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 

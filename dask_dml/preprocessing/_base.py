@@ -108,6 +108,13 @@ def open_table(X: Any) -> Any:
     return FrameEncoding(X, unchanged, X.columns, dtype, np.nan, lengths, dataset=dataset)
 
 
+def _rename_columns(table: FrameEncoding, names: pd.Index[Any]) -> FrameEncoding:
+    if not table.is_raw:
+        return table
+    frame = table.frame.rename(columns=dict(zip(table.columns, names, strict=True)))
+    return replace(table, frame=frame, columns=names)
+
+
 def _list_text_columns(frame: pd.DataFrame) -> list[str]:
     others = (j for j, dtype in enumerate(frame.dtypes) if dtype.kind in "OU")
     return [str(frame.columns[j]) for j in others if type_of(frame.iloc[:, j]) == "text"]
@@ -224,6 +231,16 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         check_is_fitted(self)
         given, X = X, open_table(open_for_model(self, X).frame if are_table_files(X) else X)
         check_coordinates(self, given if is_data_array(given) else X)
+        # A dataset that was written from a DataArray has its coordinates as column names. They have
+        # just been compared, so scikit-learn need not warn that only one of the two has names.
+        if self._coordinates and isinstance(X, FrameEncoding) and X.dataset is not None:
+            X = _rename_columns(X, pd.RangeIndex(len(X.columns)))
+        elif hasattr(self, "feature_names_in_") and read_coordinates(given):
+            if isinstance(X, FrameEncoding):
+                X = _rename_columns(X, pd.Index(self.feature_names_in_))
+            else:
+                X = pd.DataFrame(X, columns=self.feature_names_in_)
+                given = X  # The next step of a pipeline expects names too.
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._transform_table(X)
