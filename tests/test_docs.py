@@ -122,3 +122,15 @@ def run_commands(commands):
     for command in commands:
         done = CliRunner().invoke(main, shlex.split(command, comments=True))
         assert done.exit_code == 0, f"{command}: {done.output}"
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_the_maps_of_the_xarray_guide_show_the_planted_patterns(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    names = {}
+    exec("".join(EXAMPLE.findall((ROOT / "docs" / "xarray.md").read_text("utf-8"))), names)
+    maps = names["maps"]
+    assert (maps.isnull() == names["sst"][0].isnull()).all()
+    assert abs(names["xr"].corr(maps[0], maps.lat.broadcast_like(maps[0]))) > 0.99
+    assert abs(names["xr"].corr(maps[1], names["warm_tongue"])) > 0.99
