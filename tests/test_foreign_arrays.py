@@ -97,7 +97,7 @@ def test_every_method_refuses_other_coordinates_and_packed_values(name, is_lazy,
         call(model, method, VALUES)
         with pytest.raises(DataError, match="X has scale_factor"):
             call(model, method, X.assign_attrs(scale_factor=2))
-    copies = [model, pickle.loads(pickle.dumps(model))]
+    copies = [model, pickle.loads(pickle.dumps(model))]  # noqa: S301
     if isinstance(model, Storable | SavedWhole) and name != "network":
         dml.save(model, tmp_path / "model")
         copies.append(dml.load_model(tmp_path / "model"))

@@ -67,7 +67,8 @@ class Sliced:
         return self.values[rows]
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
-        return np.asanyarray(self.values[...], dtype)
+        values: NDArray[Any] = np.asanyarray(self.values[...], dtype)
+        return values
 
     def __dask_tokenize__(self) -> str:
         return self.name
