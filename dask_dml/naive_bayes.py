@@ -6,7 +6,7 @@ They assume that the features are conditionally independent given the class.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, Self
 
@@ -19,6 +19,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.runtime import Runtime
 from dask_dml._base.supervision import supervised
+from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.compute import compute
 from dask_dml._data.conversion import check_finite, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
@@ -191,11 +192,13 @@ class _NaiveBayes(Estimator):
         the dtype and number of columns of its output; a width of 0 means a vector.
         """
         check_is_fitted(self)
-        # Send the Dask tasks a minimal copy of the model, without the training history.
-        model: Any = object.__new__(type(self))
-        vars(model).update({f"{n}_": getattr(self, f"{n}_").copy() for n in self._fitted})
-        apply = partial(_apply, transform, model, self._column_names(), dtype)
-        return self._map_rows(apply, X, dtype, width)
+        joint = self._sum_log_likelihoods()
+        finish = partial(_convert_sums, joint.finish, transform, dtype)
+        return self._map_rows(replace(joint, finish=finish), X, dtype, width)
+
+    def _sum_log_likelihoods(self) -> ColumnSum:
+        """Return the function that computes log P(x, y), shape (n_samples, n_classes)."""
+        raise NotImplementedError
 
     def predict(self, X: Any) -> Any:
         """Predict the most probable class of each sample; the result is lazy if X is lazy."""
@@ -227,11 +230,11 @@ class _NaiveBayes(Estimator):
         return float(accuracy_score(y, self.predict(X), sample_weight=weight))
 
 
-def _apply(
-    transform: Callable[[Array], Any], model: Any, names: Sequence[str], dtype: Any, X: Any
+def _convert_sums(
+    to_joint: Callable[[Array], Array], transform: Callable[[Array], Any], dtype: Any, sums: Array
 ) -> Any:
-    joint = model._joint_log_likelihood(expand_codes(X))
-    check_finite(joint, X, names)
+    joint = to_joint(sums)
+    check_finite(joint)
     return transform(joint).astype(dtype, copy=False)
 
 
@@ -298,19 +301,33 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     def _result_dtype(self, X: Any) -> np.dtype[Any]:
         return np.result_type(open_rows(X).dtype, self.theta_.dtype)
 
-    def _joint_log_likelihood(self, X: Any) -> Array:
+    def _sum_log_likelihoods(self) -> ColumnSum:
         means = self.theta_.astype(np.float64)
         variances, priors = (
             np.maximum(each, _TINY, dtype=np.float64) for each in (self.var_, self.class_prior_)
         )
-        if isinstance(X, np.ndarray):
-            pairs = zip(means, variances, strict=True)
-            squares = np.stack([((X - m) ** 2 / v).sum(axis=1) for m, v in pairs], axis=1)
-        else:  # for sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse
-            squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
-            squares = squares + (means**2 / variances).sum(axis=1)
         scales = np.log(2.0 * np.pi * variances).sum(axis=1)
-        return np.asarray(np.log(priors) - 0.5 * (scales + squares))
+        return ColumnSum(
+            contribution=_sum_standardised_squares,
+            parameters={"means": means, "variances": variances},
+            names=self._column_names(),
+            n_sums=len(means),
+            finish=partial(_compute_gaussian_joint, priors, scales),
+        )
+
+
+def _sum_standardised_squares(X: Any, means: Array, variances: Array) -> Array:
+    X = expand_codes(X)
+    if isinstance(X, np.ndarray):
+        pairs = zip(means, variances, strict=True)
+        return np.stack([((X - m) ** 2 / v).sum(axis=1) for m, v in pairs], axis=1)
+    # For sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse.
+    squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
+    return np.asarray(squares + (means**2 / variances).sum(axis=1))
+
+
+def _compute_gaussian_joint(priors: Array, scales: Array, squares: Array) -> Array:
+    return np.asarray(np.log(priors) - 0.5 * (scales + squares))
 
 
 @with_parameters
@@ -360,10 +377,19 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
             self._update_feature_log_prob(self._check_alpha())
             self._update_class_log_prior(self.class_prior)
 
-    def _joint_log_likelihood(self, X: Any) -> Array:
+    def _sum_log_likelihoods(self) -> ColumnSum:
         floor = np.log(_TINY)
-        logarithms = np.maximum(self.feature_log_prob_, floor)
-        return np.asarray(X @ logarithms.T + np.maximum(self.class_log_prior_, floor))
+        return ColumnSum(
+            contribution=_sum_log_probabilities,
+            parameters={"logarithms": np.maximum(self.feature_log_prob_, floor)},
+            names=self._column_names(),
+            n_sums=len(self.classes_),
+            finish=partial(np.add, np.maximum(self.class_log_prior_, floor)),
+        )
+
+
+def _sum_log_probabilities(X: Any, logarithms: Array) -> Array:
+    return np.asarray(expand_codes(X) @ logarithms.T)
 
 
 def __dir__() -> list[str]:

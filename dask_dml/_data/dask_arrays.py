@@ -74,6 +74,11 @@ class Sliced:
         return self.name
 
 
+def has_column_chunks(X: object) -> bool:
+    """Whether X is a dask array whose samples are spread over several chunks."""
+    return isinstance(X, da.Array) and X.npartitions > X.numblocks[0]
+
+
 def with_whole_samples(X: da.Array) -> da.Array:
     """Return the array chunked along its first axis only."""
     whole: da.Array = X.rechunk(dict.fromkeys(range(1, X.ndim), -1))

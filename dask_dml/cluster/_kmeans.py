@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
-from dataclasses import field
+from collections.abc import Callable, Sequence
+from dataclasses import field, replace
 from functools import partial
 from numbers import Integral
 from typing import Any, ClassVar, Literal, Self
 
+import dask.array as da
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, ClusterMixin
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state, check_scalar
@@ -18,7 +19,10 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import supervised
-from dask_dml._data.conversion import check_finite
+from dask_dml._data.column_sums import ColumnSum
+from dask_dml._data.compute import compute
+from dask_dml._data.conversion import check_finite, lazy_arrays, refuse_missing
+from dask_dml._data.dask_arrays import align_row_chunks, has_column_chunks, ravel_column
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
@@ -161,22 +165,44 @@ class KMeans(
     def predict(self, X: Any) -> Any:
         """Return the index of each sample's nearest centre, shape (n,); lazy if X is lazy."""
         check_is_fitted(self)
-        assign = partial(_predict_labels, centers=self.cluster_centers_, names=self._column_names())
+        assign = self._sum_distances(_select_nearest)
+        by_rows = partial(_predict_labels, centers=self.cluster_centers_, names=assign.names)
+        assign = replace(assign, shortcut=by_rows)
         return as_predictions(self._map_rows(assign, X, np.int32))
 
     def transform(self, X: Any) -> Any:
         """Return the distances to all centres, shape (n, n_clusters); lazy if X is lazy."""
         check_is_fitted(self)
-        centers, names = self.cluster_centers_, self._column_names()
+        centers = self.cluster_centers_
         dtype = np.result_type(open_rows(X).dtype, centers.dtype)
-        measure = partial(_compute_distances, centers=centers, names=names, dtype=dtype)
+        measure = self._sum_distances(partial(_take_roots, dtype=dtype))
         return self._map_rows(measure, X, dtype, len(centers))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
         check_is_fitted(self)
-        return -float(self._ask(Inertia(self.cluster_centers_), X, None, sample_weight))
+        rows = open_rows(X, None, sample_weight)
+        features = rows.X if rows.dataset is None else rows.dataset.X
+        if hasattr(rows.dataset, "owners") or not has_column_chunks(features):
+            return -float(self._ask(Inertia(self.cluster_centers_), X, None, sample_weight))
+        inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
+        _, weight = rows.without_target().target_and_weight(self)
+        if weight is not None:
+            weight = lazy_arrays(y=inertias, sample_weight=weight)["sample_weight"]
+            weight = refuse_missing(ravel_column(weight, "sample_weight"), "sample_weight")
+            inertias = da.multiply(*align_row_chunks(inertias, sample_weight=weight).values())
+        return -float(compute(inertias.sum())[0])
+
+    def _sum_distances(self, finish: Callable[[Array], NDArray[Any]]) -> ColumnSum:
+        """Return a function that applies ``finish`` to the squared distances to all centres."""
+        return ColumnSum(
+            contribution=compute_squared_distances,
+            parameters={"centers": self.cluster_centers_},
+            names=self._column_names(),
+            n_sums=len(self.cluster_centers_),
+            finish=finish,
+        )
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -253,7 +279,9 @@ def _predict_labels(X: Any, centers: Array, names: Sequence[str]) -> NDArray[np.
     return np.concatenate([each.labels for each in pieces])
 
 
-def _compute_distances(X: Any, centers: Array, names: Sequence[str], dtype: Any) -> Array:
-    distance2 = compute_squared_distances(X, centers)
-    check_finite(distance2, X, names)
+def _select_nearest(distance2: Array) -> NDArray[np.int32]:
+    return np.asarray(distance2.argmin(axis=1), np.int32)
+
+
+def _take_roots(distance2: Array, dtype: DTypeLike) -> Array:
     return np.asarray(np.sqrt(distance2), dtype)

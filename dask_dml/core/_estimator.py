@@ -31,7 +31,8 @@ from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
-from dask_dml._data.dask_arrays import map_rows, mean_of_rows
+from dask_dml._data.column_sums import ColumnSum
+from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
@@ -499,7 +500,7 @@ class Estimator(FitsNearWorkers, Storable):
     ) -> Any:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
-        See `map_rows` for ``dtype`` and ``width``.
+        See `map_rows` for ``dtype`` and ``width``. Only a `ColumnSum` leaves column chunks apart.
         """
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
@@ -512,6 +513,8 @@ class Estimator(FitsNearWorkers, Storable):
             return self._map_partitions(function, rows.X, dtype, *widths)
 
         def apply(features: Any) -> Any:
+            if isinstance(function, ColumnSum) and has_column_chunks(features):
+                return function.map_chunks(features, dtype, widths)
             if isinstance(features, da.Array):
                 features = features.rechunk({1: -1})
             return map_rows(function, features, dtype, width)

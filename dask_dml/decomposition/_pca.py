@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 import dask.array as da
 import numpy as np
 import sklearn.decomposition
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.extmath import svd_flip
@@ -20,6 +20,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.set_output import RowTransformer, like_rows
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
+from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import map_rows
 from dask_dml._data.dask_frames import has_partitions, map_frame
@@ -30,6 +31,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import PrecomputedSums
 from dask_dml._matrix.operations import (
+    BlockMatrix,
     as_csr,
     design_blocks,
     implicit_rows,
@@ -161,7 +163,17 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         """Project X onto the components, giving shape (n, n_components); lazy if X is lazy."""
         check_is_fitted(self)
         dtype = self._result_dtype(open_rows(X))
-        project = self._projection(self._whitening_scales, dtype)
+        vectors = self.components_ / self._whitening_scales[:, None]
+        parameters = {"vectors": vectors, "mean": self._center}
+        names = self._column_names()
+        project = ColumnSum(
+            contribution=_project,
+            parameters=parameters,
+            names=names,
+            n_sums=len(vectors),
+            finish=partial(_cast, dtype=dtype),
+            shortcut=partial(_project_rows, **parameters, names=names, dtype=dtype),
+        )
         return self._map_rows(project, X, dtype, (self._n_features_out,))
 
     def inverse_transform(self, X: Any) -> Any:
@@ -183,7 +195,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
         dtype, zeros = self._result_dtype(rows), np.zeros(len(names))
-        restore = partial(_project, vectors=vectors, mean=zeros, names=names, dtype=dtype)
+        restore = partial(_project_rows, vectors=vectors, mean=zeros, names=names, dtype=dtype)
         columns = getattr(self, "feature_names_in_", range(self.n_features_in_))
         if has_partitions(rows.X):
             restored: Any = map_frame(restore, rows.X, dtype, columns)
@@ -208,11 +220,6 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     @property
     def _n_features_out(self) -> int:
         return len(self.components_)
-
-    def _projection(self, scales: Array, dtype: Any) -> partial[Array]:
-        """Return a function that projects samples onto the components and divides by ``scales``."""
-        vectors, names = self.components_ / scales[:, None], self._column_names()
-        return partial(_project, vectors=vectors, mean=self._center, names=names, dtype=dtype)
 
     def _resolve_n_components(self, n_rows: int, n_columns: int) -> int:
         """Return the number of eigenvectors to compute, or raise if `n_components` is invalid."""
@@ -303,13 +310,27 @@ def _flip_signs(vectors: Array) -> Array:
     return np.asarray(svd_flip(None, vectors, u_based_decision=False)[1])
 
 
-def _project(X: Any, vectors: Array, mean: Array, names: tuple[str, ...], dtype: Any) -> Array:
+def _project(X: BlockMatrix, vectors: Array, mean: Array, dtype: DTypeLike = np.float64) -> Array:
     projected = np.empty((X.shape[0], len(vectors)), dtype)
-    # `check_finite` reports any NaN or overflow below, so NumPy need not warn about them.
-    with np.errstate(invalid="ignore", over="ignore"):
-        for row_slice, scores in score_blocks(X, vectors, mean):
-            projected[row_slice] = scores
+    for row_slice, scores in score_blocks(X, vectors, mean):
+        projected[row_slice] = scores
+    return projected
+
+
+def _project_rows(
+    X: BlockMatrix, vectors: Array, mean: Array, names: tuple[str, ...], dtype: DTypeLike
+) -> Array:
+    """Project whole rows straight into an array of ``dtype``, and check the result."""
+    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
+        projected = _project(X, vectors, mean, dtype)
     check_finite(projected, X, names)
+    return projected
+
+
+def _cast(projected: Array, dtype: DTypeLike) -> Array:
+    with np.errstate(over="ignore"):  # `check_finite` reports any overflow
+        projected = projected.astype(dtype, copy=False)
+    check_finite(projected)
     return projected
 
 
@@ -418,9 +439,14 @@ class PCA(_Decomposition):
             )
         others = 1.0 / noise if n_known < len(variances) else 0.0
         precisions, dtype = 1.0 / variances[:n_known], self._result_dtype(open_rows(X))
-        project = self._projection(np.ones(n_known), np.float64)
         constant = np.log(2.0 * np.pi * variances).sum()
-        measure = partial(_score_rows, project, np.append(precisions, others), constant, dtype)
+        measure = ColumnSum(
+            contribution=_project_with_distances,
+            parameters={"vectors": self.components_.astype(np.float64), "mean": self._center},
+            names=self._column_names(),
+            n_sums=n_known + 1,
+            finish=partial(_score_rows, np.append(precisions, others), constant, dtype),
+        )
         return self._map_rows(measure, X, dtype)
 
     @supervised
@@ -461,15 +487,19 @@ class PCA(_Decomposition):
         return int(wanted) if isinstance(wanted, Integral) else most
 
 
-def _score_rows(
-    project: partial[Array], precisions: Array, constant: float, dtype: Any, X: Any
-) -> Array:
+def _project_with_distances(X: BlockMatrix, vectors: Array, mean: Array) -> Array:
+    """Return each sample's projections, followed by its squared distance to the mean."""
+    return np.column_stack([_project(X, vectors, mean), _squared_distances(X, mean)])
+
+
+def _score_rows(precisions: Array, constant: float, dtype: DTypeLike, sums: Array) -> Array:
     """Compute the log-likelihood of each sample under probabilistic PCA.
 
     ``precisions`` holds the inverse variance of each component, followed by that of the noise.
+    ``sums`` is the result of `_project_with_distances`.
     """
-    squares, mean = project(X) ** 2, project.keywords["mean"]
-    left = np.maximum(_squared_distances(X, mean) - squares.sum(axis=1), 0.0)
+    squares = sums[:, :-1] ** 2
+    left = np.maximum(sums[:, -1] - squares.sum(axis=1), 0.0)
     return np.asarray(-0.5 * (squares @ precisions[:-1] + precisions[-1] * left + constant), dtype)
 
 

@@ -9,25 +9,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import pairwise
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection, tokenize
-from dask.highlevelgraph import HighLevelGraph
+from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
+from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.compute import compute_number
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import LazyRows, map_rows
+from dask_dml._data.dask_arrays import (
+    has_column_chunks,
+    map_rows,
+)
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
-from dask_dml._matrix.operations import column_edges
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import IncompatibleError
@@ -77,34 +78,29 @@ class FittedLinearModel(Estimator):
         self._check_whole("predict alone")
         coef, intercept = np.atleast_2d(self.coef_), np.atleast_1d(self.intercept_)
         _, *across = finish(np.zeros((1, len(coef)))).shape
-        add = partial(_add_contributions, intercept=intercept, finish=finish)
-        rows, names = self._open_rows(X), self._column_names()
-        predict_block = partial(_predict_rows, coef=coef, names=names, add=add)
+        rows = self._open_rows(X)
+        predictor = ColumnSum(
+            contribution=_multiply,
+            parameters={"coef": coef},
+            names=self._column_names(),
+            n_sums=len(coef),
+            finish=partial(_add_intercept, intercept=intercept, finish=finish),
+        )
         if has_partitions(rows.X):
-            return self._map_partitions(predict_block, rows.X, dtype, *across)
+            return self._map_partitions(predictor, rows.X, dtype, *across)
 
         def multiply(parts: Sequence[da.Array]) -> list[da.Array]:
             """Multiply each column block in `parts` by its own slice of the coefficients."""
-            edges = pairwise(column_edges([part.shape[1] for part in parts]))
+            slices = predictor.split([part.shape[1] for part in parts])
             return [
-                map_rows(
-                    partial(
-                        _compute_raw_predictions,
-                        coef=np.ascontiguousarray(coef[:, start:stop]),
-                        names=names[start:stop],
-                    ),
-                    part,
-                    np.float64,
-                    len(coef),
-                )
-                for part, (start, stop) in zip(parts, edges, strict=True)
+                map_rows(own.contribute, part, np.float64, len(coef))
+                for own, part in zip(slices, parts, strict=True)
             ]
 
         def predict(features: Any) -> Any:
-            if not isinstance(features, da.Array) or features.numblocks[1] == 1:
-                return map_rows(predict_block, features, dtype, *across)
-            parts = [features.blocks[:, part] for part in range(features.numblocks[1])]
-            return _join_contributions(multiply(parts), add, dtype, across)
+            if has_column_chunks(features):
+                return predictor.map_chunks(features, dtype, across)
+            return map_rows(predictor, features, dtype, *across)
 
         if not isinstance(rows.dataset, OwnedDataset):
             return self._apply(predict, rows)
@@ -112,13 +108,13 @@ class FittedLinearModel(Estimator):
         # are then summed on the workers of the party that holds the target.
         contributions = multiply(rows.dataset.parts)
         if rows.parties is None:
-            return _join_contributions(contributions, add, dtype, across)
+            return predictor.add(contributions, dtype, across)
         placement = self._runtime().place(rows.parties)
         contributions = [
             placement.reader.pin(part, [party] * part.numblocks[0])
             for party, part in zip(rows.parties.names, contributions, strict=True)
         ]
-        return placement.pin(_join_contributions(contributions, add, dtype, across))
+        return placement.pin(predictor.add(contributions, dtype, across))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -219,51 +215,15 @@ class FittedLinearModel(Estimator):
         return compute_inference_summary(name, likelihood, columns, classes, level)
 
 
-def _predict_rows(
-    X: Any, coef: Array, names: Sequence[str], add: Callable[[list[Array]], NDArray[Any]]
-) -> NDArray[Any]:
-    return add([_compute_raw_predictions(X, coef, names)])
+def _multiply(X: Any, coef: Array) -> Array:
+    return np.asarray(X @ coef.T, dtype=np.float64)
 
 
-def _compute_raw_predictions(X: Any, coef: Array, names: Sequence[str]) -> Array:
-    """Compute ``X @ coef.T`` for all or some features; `names` is used in error messages."""
-    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
-        raw_prediction = np.asarray(X @ coef.T, dtype=np.float64)
-    check_finite(raw_prediction, X, names)
-    return raw_prediction
-
-
-def _add_contributions(
-    contributions: list[Array], intercept: Array, finish: Finish
-) -> NDArray[Any]:
-    """Sum the partial raw predictions from left to right, add the intercept, and apply `finish`."""
-    total = contributions[0]
+def _add_intercept(products: Array, intercept: Array, finish: Finish) -> NDArray[Any]:
     with np.errstate(over="ignore"):  # `check_finite` reports any overflow
-        for added in (*contributions[1:], intercept):
-            total = total + added
-    check_finite(total)
-    return finish(total)
-
-
-def _join_contributions(
-    contributions: Sequence[da.Array],
-    add: Callable[[list[Array]], NDArray[Any]],
-    dtype: Any,
-    across: Sequence[int],
-) -> da.Array:
-    """Lazily combine the partial raw predictions of all column blocks, using `add`.
-
-    The result has shape ``(n_samples, *across)``.
-    """
-    name = f"predicted-{tokenize([part.name for part in contributions], add)}"
-    # The tasks are built explicitly because Dask would fuse a blockwise operation with the tasks
-    # for all column blocks, which would move their columns to a single worker.
-    tasks: dict[Any, Any] = {
-        (name, i, *(0 for _ in across)): (add, [(part.name, i, 0) for part in contributions])
-        for i in range(contributions[0].numblocks[0])
-    }
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, contributions))
-    return LazyRows(graph, name, (contributions[0].chunks[0], *((m,) for m in across)), dtype=dtype)
+        raw_prediction = products + intercept
+    check_finite(raw_prediction)
+    return finish(raw_prediction)
 
 
 def squeeze_outputs(raw_prediction: Array) -> Array:

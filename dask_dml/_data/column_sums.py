@@ -1,0 +1,132 @@
+"""Predictions that are sums over the columns, and so never need whole rows in one place."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial, reduce
+from itertools import pairwise
+from typing import Any, Self
+
+import dask.array as da
+import numpy as np
+from dask.base import tokenize
+from dask.highlevelgraph import HighLevelGraph
+from numpy.typing import DTypeLike, NDArray
+
+from dask_dml._data.chunking import BLOCK_BYTES, split_rows
+from dask_dml._data.compute import REDUCTION_FAN_IN
+from dask_dml._data.conversion import check_finite
+from dask_dml._data.dask_arrays import LazyRows, known_lengths
+from dask_dml._matrix.operations import BlockMatrix, column_edges
+from dask_dml._utils.typing import Array
+
+_FLOAT_BYTES = 8
+# A task adds up as many contributions as fit in this size, but at least two.
+_TASK_BYTES = BLOCK_BYTES // 2
+
+
+@dataclass(frozen=True, eq=False)
+class ColumnSum:
+    """A function of rows that adds up contributions of their columns, and converts the sums.
+
+    - ``contribution``: maps some columns of n rows to their part of the sums, shape (n, n_sums).
+    - ``parameters``: its keyword arguments, whose last axis has an entry for each column.
+    - ``names``: the names of the columns, for error messages.
+    - ``finish``: converts the sums over all columns to the result.
+    - ``shortcut``: a function that gives the same result for whole rows, with less work.
+    """
+
+    contribution: Callable[..., Array]
+    parameters: Mapping[str, Array]
+    names: Sequence[str]
+    n_sums: int
+    finish: Callable[[Array], NDArray[Any]]
+    shortcut: Callable[[BlockMatrix], NDArray[Any]] | None = None
+
+    @property
+    def __name__(self) -> str:
+        """The name of its tasks on the dashboard."""
+        return "predict_rows"
+
+    def __call__(self, X: BlockMatrix) -> NDArray[Any]:
+        """Return the result for whole rows."""
+        return self.finish(self.contribute(X)) if self.shortcut is None else self.shortcut(X)
+
+    def contribute(self, X: BlockMatrix) -> Array:
+        """Return the sums over the columns of X."""
+        with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
+            sums = self.contribution(X, **self.parameters)
+        check_finite(sums, X, self.names)
+        return sums
+
+    def split(self, widths: Sequence[int]) -> list[Self]:
+        """Return a `ColumnSum` for each range of adjacent columns, given their widths."""
+        return [self._select(slice(*edges)) for edges in pairwise(column_edges(widths))]
+
+    def _select(self, columns: slice) -> Self:
+        parameters = {name: values[..., columns].copy() for name, values in self.parameters.items()}
+        return replace(self, parameters=parameters, names=self.names[columns], shortcut=None)
+
+    def map_chunks(self, X: da.Array, dtype: DTypeLike, across: Sequence[int]) -> da.Array:
+        """Return the lazy result of shape ``(n, *across)`` for an array with column chunks."""
+        lengths = known_lengths(X)
+        if lengths is not None:
+            # The contribution of a long and narrow chunk can be far larger than the chunk.
+            nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
+            pieces = tuple(n for chunk in split_rows(lengths, nbytes, min_parts=1) for n in chunk)
+            X = X.rechunk({0: pieces}, method="tasks")
+        # All tasks share one name, because Dask queues only large groups of similar tasks. It would
+        # otherwise read chunks faster than their contributions are added up.
+        name = f"contribution-{tokenize(X.name, self)}"
+        parts = [(j, part) for j, part in enumerate(self.split(X.chunks[1])) if part.names]
+        tasks: dict[Any, Any] = {
+            (name, i, position): (part.contribute, (X.name, i, j))
+            for i in range(X.numblocks[0])
+            for position, (j, part) in enumerate(parts)
+        }
+        graph = HighLevelGraph.from_collections(name, tasks, dependencies=[X])
+        chunks = X.chunks[0], (self.n_sums,) * len(parts)
+        result = self.add([da.Array(graph, name, chunks, dtype=np.float64)], dtype, across)
+        return result if lengths is None else result.rechunk({0: lengths}, method="tasks")
+
+    def add(
+        self, contributions: Sequence[da.Array], dtype: DTypeLike, across: Sequence[int]
+    ) -> da.Array:
+        """Add up all column chunks of the arrays lazily, in a fixed order, and apply `finish`."""
+        token = tokenize([part.name for part in contributions], self.finish)
+        name = f"predicted-{token}"
+        row_chunks = contributions[0].chunks[0]
+        # The tasks are built explicitly because Dask would fuse a blockwise operation with the
+        # tasks for all column chunks, which would move their columns to a single worker.
+        tasks: dict[Any, Any] = {}
+        for i, n_rows in enumerate(row_chunks):
+            keys = [(part.name, i, j) for part in contributions for j in range(part.numblocks[1])]
+            fan_in = self._choose_fan_in(n_rows)
+            while len(keys) > fan_in:
+                groups = [keys[at : at + fan_in] for at in range(0, len(keys), fan_in)]
+                keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
+                tasks |= {key: (_add, group) for key, group in zip(keys, groups, strict=True)}
+            tasks[name, i, *(0 for _ in across)] = (partial(_add_and_finish, self.finish), keys)
+        graph = HighLevelGraph.from_collections(name, tasks, dependencies=contributions)
+        return LazyRows(graph, name, (row_chunks, *((m,) for m in across)), dtype=dtype)
+
+    def _choose_fan_in(self, n_rows: float) -> int:
+        if math.isnan(n_rows):
+            return REDUCTION_FAN_IN
+        nbytes = int(n_rows) * self.n_sums * _FLOAT_BYTES
+        return max(_TASK_BYTES // max(nbytes, 1), 2)
+
+
+def _add(contributions: Sequence[Array]) -> Array:
+    with np.errstate(over="ignore"):  # `check_finite` reports any overflow
+        total = reduce(np.add, contributions)
+    check_finite(total)
+    return total
+
+
+def _add_and_finish(
+    finish: Callable[[Array], NDArray[Any]], contributions: Sequence[Array]
+) -> NDArray[Any]:
+    return finish(_add(contributions))
