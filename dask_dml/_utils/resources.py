@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -20,13 +21,16 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
     ``root`` is the folder that contains ``proc`` and ``sys``.
     """
-    return min([_dask_limit_bytes(), *(limit for limit, _ in _memory_groups(root))])
+    return min(
+        [_dask_limit_bytes(), _address_limit_bytes(), *(limit for limit, _ in _memory_groups(root))]
+    )
 
 
 def free_memory_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory this process can allocate; see `memory_bytes`."""
     free = int(psutil.virtual_memory().available)
-    own = _dask_limit_bytes() - int(psutil.Process().memory_info().rss)
+    usage = psutil.Process().memory_info()
+    own = min(_dask_limit_bytes() - int(usage.rss), _address_limit_bytes() - int(usage.vms))
     left = (limit - used for limit, used in _memory_groups(root))
     return max(min([free, own, *left]), 0)
 
@@ -36,6 +40,14 @@ def _dask_limit_bytes() -> int:
     import distributed.system  # Deferred, because importing distributed is expensive.
 
     return int(distributed.system.MEMORY_LIMIT)
+
+
+def _address_limit_bytes() -> int:
+    """Return the limit of ``ulimit -v``, with which some batch systems restrict memory."""
+    if not psutil.LINUX:
+        return sys.maxsize
+    limit_bytes, _ = psutil.Process().rlimit(psutil.RLIMIT_AS)
+    return sys.maxsize if limit_bytes == psutil.RLIM_INFINITY else int(limit_bytes)
 
 
 def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
