@@ -19,15 +19,18 @@ from numpy.typing import NDArray
 from scipy.sparse import hstack, vstack
 
 from dask_dml._data.chunking import BLOCK_BYTES
-from dask_dml._data.compute import run, sent_once_if_large
+from dask_dml._data.compute import current_workers, run, sent_once_if_large
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
+# Column chunks that are being joined may take this fraction of a worker's memory. Joining holds
+# them twice, and the function that gets the rows may copy them again.
+_JOINED_FRACTION = 0.25
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -80,9 +83,41 @@ def has_column_chunks(X: object) -> bool:
 
 
 def with_whole_samples(X: da.Array) -> da.Array:
-    """Return the array chunked along its first axis only."""
+    """Return the array chunked along its first axis only.
+
+    Raises IncompatibleError if such chunks would not fit in a worker's memory.
+    """
+    if not has_column_chunks(X):
+        return X
+    nbytes = count_joined_bytes(X)
+    for worker in current_workers() if nbytes > BLOCK_BYTES else ():
+        n_at_once = min(worker.n_threads, X.numblocks[0])
+        if n_at_once * nbytes > _JOINED_FRACTION * worker.memory_bytes:
+            raise IncompatibleError(
+                f"this call needs whole rows, but X is chunked along its columns. Joining them "
+                f"makes chunks of {nbytes / 1e9:.3g} GB, which are too large for the "
+                f"{worker.memory_bytes / 1e9:.3g} GB of {worker.name}: "
+                f"{advise_rechunking(nbytes / max(X.chunks[0]))}"
+            )
     whole: da.Array = X.rechunk(dict.fromkeys(range(1, X.ndim), -1))
-    return X if X.npartitions == X.numblocks[0] else whole
+    return whole
+
+
+def count_joined_bytes(X: da.Array) -> int:
+    """Return the size of the largest chunk of whole samples, or 0 if the shape does not tell it."""
+    if np.isnan(X.size) or not isinstance(X._meta, np.ndarray):
+        return 0
+    return int(max(X.chunks[0]) * math.prod(X.shape[1:]) * X.dtype.itemsize)
+
+
+def advise_rechunking(row_nbytes: float) -> str:
+    """Say how to get chunks of whole rows that fit in memory."""
+    n_rows = max(int(BLOCK_BYTES / row_nbytes), 1)
+    return (
+        f"rechunk it into fewer rows, with X.rechunk(({n_rows}, -1)) for a Dask array such as "
+        "dask.array.from_zarr(...), X.chunk(...) for a DataArray, or "
+        "X.repartition(..., layout='horizontal') for a dataset"
+    )
 
 
 def refuse_extra_dimensions(X: Any, argument: str = "X") -> None:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid
+from dask_dml._data.dask_arrays import with_whole_samples
 from dask_dml._data.dask_frames import count_rows, freeze_frames
 from dask_dml._matrix.operations import stack_rows
 
@@ -83,7 +84,7 @@ def select_rows(
     row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
     take = partial(_take, rows, row_chunks)
     return DatasetRows(
-        X=cast(da.Array, take(dataset.X.rechunk({1: -1}))),
+        X=cast(da.Array, take(with_whole_samples(dataset.X))),
         y=take(dataset.y),
         sample_weight=take(dataset.sample_weight),
         ids=take(dataset.ids),

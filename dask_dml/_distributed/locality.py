@@ -33,6 +33,7 @@ from dask_dml._data.block_source import (
     slice_block,
 )
 from dask_dml._data.chunking import MIN_PARTS
+from dask_dml._data.dask_arrays import advise_rechunking
 from dask_dml._data.packing import packed_tasks
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
@@ -172,8 +173,9 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
             raise IncompatibleError(
                 f"{needs_rows} needs whole rows, but one row of {shape} takes "
                 f"{row_nbytes / 1e9:.3g} GB and a worker has "
-                f"{fleet.memory_bytes / 1e9:.3g} GB: use solver='lbfgs', or repartition the "
-                "dataset into smaller row chunks with dataset.repartition(...)"
+                f"{fleet.memory_bytes / 1e9:.3g} GB: "
+                f"{advise_rechunking(nbytes / sum(source.row_chunks))}. Most linear models also "
+                "work on column chunks, with solver='lbfgs'"
             )
         return Arrangement(False, False, f"{shape} whose rows are too large to be brought together")
     if needs_rows:

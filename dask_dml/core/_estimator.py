@@ -32,7 +32,7 @@ from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
 from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows
+from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
@@ -516,7 +516,7 @@ class Estimator(FitsNearWorkers, Storable):
             if isinstance(function, ColumnSum) and has_column_chunks(features):
                 return function.map_chunks(features, dtype, widths)
             if isinstance(features, da.Array):
-                features = features.rechunk({1: -1})
+                features = with_whole_samples(features)
             return map_rows(function, features, dtype, width)
 
         if rows.parties is not None and isinstance(self, RowTransformer) and widths:

@@ -22,7 +22,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import map_rows
+from dask_dml._data.dask_arrays import map_rows, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
@@ -190,7 +190,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 "components: pass the output of transform to inverse_transform"
             )
         if isinstance(features, da.Array):
-            features = features.rechunk({1: -1})
+            features = with_whole_samples(features)
         # The inverse is computed as a linear model with one output per original feature. The last
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])

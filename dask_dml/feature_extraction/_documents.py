@@ -22,7 +22,7 @@ import pandas as pd
 from dask.delayed import delayed
 
 from dask_dml._data.conversion import unwrap_array
-from dask_dml._data.dask_arrays import known_lengths
+from dask_dml._data.dask_arrays import known_lengths, with_whole_samples
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
@@ -131,7 +131,7 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
         step = delayed(pickle.loads, pure=True)(cloudpickle.dumps(step))
     if isinstance(rows, da.Array):
         chunks = rows.chunks[0], (empty.shape[1],)
-        blocks = rows.rechunk({1: -1})
+        blocks = with_whole_samples(rows)
         return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
     if not rows.is_raw:
         step = compose_converters(rows.converter, step)

@@ -36,7 +36,7 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._data.columns.summaries import sum_partitions
 from dask_dml._data.compute import run_sum
-from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions
+from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DataError
@@ -325,7 +325,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
             super().fit(rows.X)
             return self
         validate_params(self)
-        counts = rows.features().rechunk({1: -1})
+        counts = with_whole_samples(rows.features())
         count = delayed(_count_documents, pure=False)
         totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()])
         self._fit_idf(totals[:-1], int(totals[-1]), _float_type(counts.dtype))

@@ -20,7 +20,12 @@ from sklearn.utils import check_random_state
 from dask_dml._data.compute import run
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.coordinates import check_same_coordinates
-from dask_dml._data.dask_arrays import align_row_chunks, map_rows, with_known_chunks
+from dask_dml._data.dask_arrays import (
+    align_row_chunks,
+    map_rows,
+    with_known_chunks,
+    with_whole_samples,
+)
 from dask_dml._data.inputs import open_rows
 from dask_dml._matrix.sampling import draw_sample
 from dask_dml.errors import IncompatibleError
@@ -77,7 +82,7 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _as_lazy(rows: Any) -> Any:
     if isinstance(rows, da.Array):
-        return rows.rechunk({1: -1})
+        return with_whole_samples(rows)
     return da.from_array(rows, chunks=-1, asarray=False)
 
 
@@ -148,7 +153,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
             "swap X and Y if X is the small one"
         )
     find = partial(_find_nearest, points=points, options=options)
-    nearest = map_rows(find, rows.features().rechunk({1: -1}), np.float64, 2)
+    nearest = map_rows(find, with_whole_samples(rows.features()), np.float64, 2)
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 

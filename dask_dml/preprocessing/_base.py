@@ -41,7 +41,12 @@ from dask_dml._data.columns.summaries import TableSummary, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
-from dask_dml._data.dask_arrays import known_lengths, map_rows, refuse_extra_dimensions
+from dask_dml._data.dask_arrays import (
+    known_lengths,
+    map_rows,
+    refuse_extra_dimensions,
+    with_whole_samples,
+)
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
@@ -95,7 +100,7 @@ def open_table(X: Any) -> Any:
 
         lengths = known_lengths(X)
         with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
-            X = dd.from_dask_array(X, columns=rows.names)
+            X = dd.from_dask_array(with_whole_samples(X), columns=rows.names)
     if not is_dask_frame(X):
         return X
     if X.ndim != 2:
@@ -277,7 +282,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         restore = partial(_restore, super().inverse_transform, np.empty((0, len(names)), dtype))
         if has_partitions(rows):
             return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
-        return map_rows(restore, rows.rechunk({1: -1}), dtype, len(names))
+        return map_rows(restore, with_whole_samples(rows), dtype, len(names))
 
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""

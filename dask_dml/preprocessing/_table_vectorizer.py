@@ -44,7 +44,7 @@ from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions,
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
 from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions
+from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
 from dask_dml._data.dtypes import are_named_rows, default_names
 from dask_dml._data.inputs import Rows, open_rows
@@ -475,7 +475,7 @@ def _as_table(X: Any) -> Any:
     if is_dask_collection(X):
         import dask.dataframe as dd
 
-        return dd.from_dask_array(X, columns=default_names(X.shape[1]))
+        return dd.from_dask_array(with_whole_samples(X), columns=default_names(X.shape[1]))
     # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
     rows = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
     return pd.DataFrame(rows, columns=default_names(rows.shape[1])).infer_objects()
