@@ -36,6 +36,12 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     [[1.0], [2.0], [3.0]]
     """
 
+    _column_attributes = ("statistics_",)
+
+    def _is_columnwise(self, dtype: np.dtype[Any]) -> bool:
+        # For integers, the dtype of the output depends on the values of all columns.
+        return dtype.kind == "f" and not self.add_indicator
+
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
         return bool(self.strategy == "most_frequent")

@@ -114,10 +114,15 @@ def key_about(name: str, subject: str) -> tuple[str, ...]:
 
 def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
+    return run([add_in_tree(parts)], is_local)[0]
+
+
+def add_in_tree(parts: Sequence[Any]) -> Any:
+    """Return the delayed sum of delayed values, which are added in a fixed order."""
     while len(parts) > 1:
         starts = range(0, len(parts), REDUCTION_FAN_IN)
         parts = [_add_in_order(parts[at : at + REDUCTION_FAN_IN]) for at in starts]
-    return run([*parts], is_local)[0]
+    return parts[0]
 
 
 def _add_in_order(parts: Sequence[Any]) -> Any:

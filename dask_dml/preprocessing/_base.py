@@ -11,6 +11,7 @@ To add a transformer:
    `NumberTransformer` if it accepts only numbers. `MinMaxScaler` is a short example.
 2. Override `_fit_surrogate` to choose what it learns from: the distinct values, the moments or a
    random sample of rows. Override `_sources` unless it maps each column to one output column.
+   If it does, list its `_column_attributes`, so that wide arrays keep their column chunks.
 3. Export it in `__init__.pyi`, list it in `docs/api.md`, and test it in `tests/preprocessing`.
 """
 
@@ -37,11 +38,14 @@ from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
+from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.columns.summaries import TableSummary, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
 from dask_dml._data.dask_arrays import (
+    count_joined_bytes,
+    has_column_chunks,
     known_lengths,
     map_rows,
     refuse_extra_dimensions,
@@ -66,6 +70,7 @@ from dask_dml._matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
 from dask_dml._monitoring.stages import track_call
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.preprocessing._column_chunks import fit_chunks, map_chunks, transform_chunks
 
 # A small table's transformed rows are kept in memory, so that the next pipeline step can be fitted
 # without another pass. This is the maximum number of values (rows times columns) to keep.
@@ -168,6 +173,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     # Whether `fit` needs each column's value counts, and whether it needs target statistics.
     _needs_counts = False
     _needs_target = False
+    # The fitted attributes that have an entry for each column along their last axis. Only a
+    # transformer that maps each column by itself, to at most one output column, lists them.
+    _column_attributes: tuple[str, ...] = ()
     # The text columns and decimal separators seen during `fit`. They are used to parse later CSV
     # files in the same way.
     _text_columns: Sequence[str] = ()
@@ -198,6 +206,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             self._fit_table(X, y)
+        elif isinstance(X, da.Array):
+            self._reject_options(options)
+            fit_chunks(self, X)
         elif (hasattr(X, "columns") and 0 in X.shape) or (isinstance(X, list) and not X):
             raise DataError("X has no columns or no rows, and at least 1 of each is needed")
         else:
@@ -207,6 +218,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
         """Fit to X and transform it; see `fit` and `transform`."""
+        if self._open_wide(X) is not None:
+            return self.fit(X, y, **options).transform(X)
         given, X = X, self._open_training(X)
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
@@ -234,7 +247,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             same library with the same index, unless the result is stored as category codes.
         """
         check_is_fitted(self)
-        given, X = X, open_table(open_for_model(self, X).frame if are_table_files(X) else X)
+        given = X
+        X = open_for_model(self, X).frame if are_table_files(X) else X
+        wide = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
+        X = open_table(X) if wide is None else wide
         check_coordinates(self, given if is_data_array(given) else X)
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -249,6 +265,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if isinstance(X, FrameEncoding):
             self._reject_options(options)
             result = self._transform_table(X)
+        elif wide is not None:
+            self._reject_options(options)
+            result = transform_chunks(self, wide)
         else:
             result = with_default_output(self)._transform_rows(X, **options)
         return in_container(result, given, self)
@@ -279,14 +298,35 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
                 "the output of transform to inverse_transform"
             )
         dtype = self._inverse_type(rows)
+        if not hasattr(self, "feature_names_in_") and self._open_wide(rows) is not None:
+            return map_chunks(LazyTransformer._restore_rows, self, rows, dtype)
         restore = partial(_restore, super().inverse_transform, np.empty((0, len(names)), dtype))
         if has_partitions(rows):
             return like_rows(map_frame(restore, rows, dtype, names), X, self, names)
         return map_rows(restore, with_whole_samples(rows), dtype, len(names))
 
+    def _restore_rows(self, X: NDArray[Any]) -> NDArray[Any]:
+        return np.asarray(super().inverse_transform(X))
+
+    def _open_wide(self, X: Any) -> da.Array | None:
+        """Return X as a Dask array if it is to be handled by column chunks, and otherwise None.
+
+        Small chunks are joined into rows instead, since a pipeline's steps then share one pass.
+        """
+        array = unwrap_array(X, "X") if hasattr(X, "chunks") else None
+        if not (isinstance(array, da.Array) and array.ndim == 2 and has_column_chunks(array)):
+            return None
+        is_large = count_joined_bytes(array) > BLOCK_BYTES
+        return array if is_large and self._is_columnwise(array.dtype) else None
+
+    def _is_columnwise(self, dtype: np.dtype[Any]) -> bool:
+        """Whether columns of this dtype can be fitted and transformed apart from each other."""
+        return bool(self._column_attributes) and dtype.kind in "iuf"
+
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
-        X = open_table(X)
+        wide = self._open_wide(X)
+        X = open_table(X) if wide is None else wide
         remember_coordinates(self, None)  # scikit-learn may call `partial_fit` or `transform`.
         table = X.source if isinstance(X, FrameEncoding) else X
         self._text_columns = _list_text_columns(table) if is_frame(table) else []

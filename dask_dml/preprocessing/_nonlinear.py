@@ -99,6 +99,7 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
     """
 
     _sources = None
+    _column_attributes = ("quantiles_",)
 
     # Metadata routing inspects the signature of `fit`, so accept `sample_weight` only if
     # scikit-learn's class does (since 1.10).

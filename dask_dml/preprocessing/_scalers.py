@@ -51,6 +51,8 @@ class StandardScaler(NumberTransformer, sklearn.preprocessing.StandardScaler):
     [[-1.0], [1.0]]
     """
 
+    _column_attributes = ("mean_", "var_", "scale_", "n_samples_seen_")
+
     partial_fit = _wrap_partial_fit(sklearn.preprocessing.StandardScaler.partial_fit)
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None, **params: Any) -> Self:
@@ -91,6 +93,8 @@ class MinMaxScaler(NumberTransformer, sklearn.preprocessing.MinMaxScaler):
     [[0.0], [0.25], [1.0]]
     """
 
+    _column_attributes = ("min_", "scale_", "data_min_", "data_max_", "data_range_")
+
     partial_fit = _wrap_partial_fit(sklearn.preprocessing.MinMaxScaler.partial_fit)
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
@@ -121,6 +125,8 @@ class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
     >>> RobustScaler().fit_transform(X).compute().ravel().round(2).tolist()
     [-1.0, -0.5, 0.0, 0.5, 50.0]
     """
+
+    _column_attributes = ("center_", "scale_")
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]

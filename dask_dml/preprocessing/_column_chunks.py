@@ -1,0 +1,127 @@
+"""Fits and applies a column-wise transformer to one column chunk at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+from dask.base import tokenize
+from dask.delayed import delayed
+from dask.highlevelgraph import HighLevelGraph
+from numpy.typing import DTypeLike, NDArray
+from sklearn.base import clone
+from sklearn.utils.validation import validate_data
+
+from dask_dml._compat.sklearn import with_default_output
+from dask_dml._data.columns.summaries import TableSummary, summarise_frame
+from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.compute import add_in_tree, run
+from dask_dml._data.dtypes import float_type
+from dask_dml._matrix.operations import column_edges
+from dask_dml._monitoring.stages import track_call
+
+if TYPE_CHECKING:
+    from dask_dml.preprocessing._base import LazyTransformer
+
+    Method = Callable[[LazyTransformer, NDArray[Any]], NDArray[Any]]
+
+
+def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
+    """Fit a copy of ``step`` to each column chunk, and give ``step`` their joined attributes."""
+    summarise = delayed(_summarise_chunk, pure=False)
+    fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
+    starts = [0, *accumulate(X.chunks[0])]
+    tasks = []
+    for chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
+        if width:
+            summaries = [
+                summarise(chunk, i, starts[i], step._needs_counts) for i, chunk in enumerate(chunks)
+            ]
+            tasks.append(fit(add_in_tree(summaries)))
+    with track_call(step) as call:
+        call.begin("learning the columns")
+        parts = run(tasks, is_local=False)
+    parameters = step.get_params(deep=False)
+    for name in [name for name in vars(parts[0]) if name not in parameters]:
+        setattr(step, name, _join_attribute(parts, name))
+    validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
+
+
+def _summarise_chunk(chunk: NDArray[Any], number: int, start: int, counts: bool) -> TableSummary:
+    frame = pd.DataFrame(chunk, pd.RangeIndex(start, start + len(chunk)), copy=False)
+    return summarise_frame(frame, number, counted={*map(str, frame.columns)} if counts else ())
+
+
+def _fit_summary(step: LazyTransformer, dtype: DTypeLike, summary: TableSummary) -> LazyTransformer:
+    source = pd.DataFrame(np.empty((0, len(summary.columns)), dtype))
+    part: LazyTransformer = clone(step)
+    part._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
+    return part
+
+
+def _join_attribute(parts: Sequence[LazyTransformer], name: str) -> object:
+    values = [getattr(part, name) for part in parts]
+    if name not in parts[0]._column_attributes:
+        return values[0]
+    # An attribute may be None, or one number if that holds for all columns.
+    if all(np.ndim(value) == 0 and value == values[0] for value in values):
+        return values[0]
+    arrays = [
+        value if np.ndim(value) else np.full(part.n_features_in_, value)
+        for part, value in zip(parts, values, strict=True)
+    ]
+    return np.concatenate(arrays, axis=-1)
+
+
+def transform_chunks(step: LazyTransformer, X: da.Array) -> da.Array:
+    """Transform X lazily. The result has the chunks of X, less any columns that are dropped."""
+    validate_data(step, np.empty((0, X.shape[1])), reset=False, skip_check_array=True)
+    dtype = step._empty_output(float_type([X.dtype])).dtype
+    return map_chunks(type(step)._transform_rows, step, X, dtype)
+
+
+def map_chunks(method: Method, step: LazyTransformer, X: da.Array, dtype: DTypeLike) -> da.Array:
+    """Lazily call ``method(part, chunk)``, with the part of ``step`` for each chunk's columns."""
+    sources = step._sources
+    kept = np.arange(X.shape[1]) if sources is None else np.array(sources, np.intp)
+    if not len(kept):
+        empty: da.Array = X[:, :0].astype(dtype)
+        return empty
+    name = f"transform-{tokenize(method.__name__, step, X.name)}"
+    tasks: dict[Any, Any] = {}
+    widths: list[int] = []
+    for j, (start, stop) in enumerate(pairwise(column_edges(X.chunks[1]))):
+        columns = kept[slice(*np.searchsorted(kept, [start, stop]))]
+        if len(columns):
+            apply = partial(_apply, method, _select(step, columns), columns - start, dtype)
+            for i in range(X.numblocks[0]):
+                tasks[name, i, len(widths)] = (apply, (X.name, i, j))
+            widths.append(len(columns))
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=[X])
+    return da.Array(graph, name, (X.chunks[0], tuple(widths)), dtype=dtype)
+
+
+def _select(step: LazyTransformer, columns: NDArray[np.intp]) -> LazyTransformer:
+    """Return a copy of ``step`` that looks as if it had been fitted to these columns alone."""
+    part = with_default_output(step)
+    part.n_features_in_ = len(columns)
+    for name in step._column_attributes:
+        if np.ndim(values := getattr(step, name)):
+            setattr(part, name, values[..., columns])
+    return part
+
+
+def _apply(
+    method: Method,
+    part: LazyTransformer,
+    columns: NDArray[np.intp],
+    dtype: DTypeLike,
+    chunk: NDArray[Any],
+) -> NDArray[Any]:
+    selected = chunk.take(columns, axis=1)  # A copy, which a step with ``copy=False`` may change.
+    return np.asarray(method(part, selected) if len(chunk) else selected, dtype)
