@@ -12,6 +12,7 @@ import dask
 from distributed import Client, secede
 
 from dask_dml._asynchronous.topology import TrainingPlan, check_groups
+from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._data.parties.results import Placement
@@ -24,6 +25,7 @@ from dask_dml._supervision.policy import FaultPolicy, annotations_of
 from dask_dml._supervision.scope import current_policy
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.paths import refuse_url
+from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
 
 __all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
@@ -231,6 +233,13 @@ class Runtime:
         if not chosen.is_together:
             return source, chosen.why
         return merge_column_blocks(source, chosen.is_recut), chosen.why
+
+    def _fetch_memory_bytes(self) -> float:
+        """Return the smallest memory limit among this process and the workers."""
+        client = _cluster(self._client())
+        workers = {} if client is None else fetch_workers(client)
+        limits_bytes = [worker["memory_limit"] for worker in workers.values()]
+        return float(min([memory_bytes(), *filter(None, limits_bytes)]))
 
     def place(self, parties: Parties) -> Placement:
         """Return where the results for the rows of parties are computed.

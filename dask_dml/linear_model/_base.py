@@ -31,7 +31,7 @@ from dask_dml.core._estimator import Run, RunParameters, WeightedClasses
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
-from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._objective.queries import (
     LinearDataSummary,
     LinearDataSummaryQuery,
@@ -260,6 +260,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
             problem = self._formulate(weighted)
+            if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
+                problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
             start, solver = self._initial_point(problem), self._required_solver(problem)
             passes = outcomes[-1].passes if outcomes else 1.0
             target_summary = replace(summary, total=total)

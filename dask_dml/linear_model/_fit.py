@@ -41,6 +41,7 @@ from dask_dml.linear_model._solvers.executor_wrappers import (
 )
 from dask_dml.linear_model._solvers.minimize import (
     Outcome,
+    certify_perfect_fit,
     minimise,
     recheck_certificate,
     with_likelihood,
@@ -180,6 +181,7 @@ def solve(
         if not plan.is_synchronous:
             from dask_dml.linear_model._asynchronous.minimize import minimise_asynchronously
 
+            problem.check_hessian_fits(problem.n_coordinates)
             spec = run.describe(plan.name, loss, _REQUESTED)
             outcome = minimise_asynchronously(
                 plan, problem, start, wrapped, spec, summary, run.callbacks, passes, kept_fraction
@@ -208,6 +210,8 @@ def solve(
             run.checkpoints,
             compares_workers=is_exact,
         )
+    if not problem.has_affordable_hessian and not plan.is_trimmed:
+        outcome = certify_perfect_fit(executor, outcome, run.tol)
     if is_exact:
         outcome = recheck_certificate(executor, outcome, run.tol)
         outcome = with_likelihood(executor, outcome)

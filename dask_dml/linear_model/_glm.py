@@ -385,6 +385,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
         return WidthProblem(loss, penalty, 1.0 / summary.weight, summary, self.fit_intercept)
 
     def _required_solver(self, problem: Problem) -> Minimiser[Any]:
+        problem.check_hessian_fits(problem.n_terms)  # The first state holds a matrix of that size.
         goal = Goal.from_problem(problem, self.tol, self._max_iter)
         weights, n_rows = problem.absolute_weights, problem.summary.n_rows
         mean = problem.summary.mean - problem.center

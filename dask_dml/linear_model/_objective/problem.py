@@ -22,9 +22,22 @@ from scipy.linalg import helmert
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._loss.losses import HuberLoss, Loss
 from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.block_sums import Statistics
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.request import Ask, Preconditioner, Request
+
+# A Hessian of up to this many coefficients (72 MB) fits in the smallest worker that we support.
+SMALL_HESSIAN_COORDINATES = 3000
+# Above this many coefficients (1 GB), factorising a Hessian takes too long even if it fits.
+_MAX_OPTIONAL_COORDINATES = 11_000
+# Summing, sending, scaling and factorising a Hessian holds about this many matrices of its size.
+_HESSIAN_COPIES = 8
+
+
+def count_hessian_bytes(n_coordinates: int) -> int:
+    """Estimate the memory that a Newton step needs."""
+    return _HESSIAN_COPIES * np.dtype(np.float64).itemsize * n_coordinates**2
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +73,8 @@ class Problem:
     # Adds ``intercept_strength / 2 * intercept^2`` to the penalty. If this is non-zero, the
     # features are not centred.
     intercept_strength: float = 0.0
+    # The memory of the smallest process that would hold a Hessian.
+    memory_bytes: float = np.inf
     center: Array = field(init=False, repr=False)
     scale: Array = field(init=False, repr=False)
 
@@ -100,6 +115,24 @@ class Problem:
     def n_coordinates(self) -> int:
         """The total number d of parameters: K outputs times q coefficients per output."""
         return self.loss.n_outputs * self.n_terms
+
+    @property
+    def has_affordable_hessian(self) -> bool:
+        """Whether the full Hessian is small enough for a solver that could do without it."""
+        nbytes = count_hessian_bytes(self.n_coordinates)
+        return self.n_coordinates <= _MAX_OPTIONAL_COORDINATES and nbytes <= self.memory_bytes
+
+    def check_hessian_fits(self, n_coordinates: int) -> None:
+        """Raise IncompatibleError if a Hessian of this many coefficients exceeds the memory."""
+        nbytes = count_hessian_bytes(n_coordinates)
+        if nbytes > self.memory_bytes:
+            raise IncompatibleError(
+                f"this fit needs a Hessian of {n_coordinates:,} x {n_coordinates:,} coefficients, "
+                f"which takes {nbytes / 1e9:.3g} GB with its working copies, but a process has "
+                f"{self.memory_bytes / 1e9:.3g} GB: reduce the features with PCA, or use a model "
+                "that needs only gradients, such as Ridge, LinearSVR or LogisticRegression with "
+                "their defaults, or SGDRegressor"
+            )
 
     @property
     def max_values_per_row(self) -> int:
@@ -165,6 +198,9 @@ class Problem:
     def request(self, ask: Ask) -> Request:
         """Build the query that computes the evaluation a solver asked for."""
         point, order, share, gram_fraction, terms, gram_dtype, preconditioner_point, draw = ask
+        if order == 2:
+            n_terms = self.n_terms if terms is None else len(terms)
+            self.check_hessian_fits(self.loss.n_outputs * n_terms)
         columns = None if terms is None else terms[terms < len(self.center)]
         preconditioner = None
         if preconditioner_point is not None:

@@ -283,7 +283,8 @@ def _choose_automatically(problem: Problem, goal: Goal, local_fraction: float) -
     several = problem.loss.n_outputs > 1
     if d <= (_NEWTON_COORDINATES_CLASSES if several else _NEWTON_COORDINATES):
         return Choice(Newton(goal), f"{shape}: full Hessians cost little more than gradients")
-    if goal.max_iter == _DEFAULT_ITERATIONS and _is_fully_penalised(problem, goal):
+    relies_on_gradients = _is_fully_penalised(problem, goal) or not problem.has_affordable_hessian
+    if goal.max_iter == _DEFAULT_ITERATIONS and relies_on_gradients:
         goal = replace(goal, max_iter=_LBFGS_ITERATIONS)
     return Choice(_by_gradients("lbfgs", problem, goal), f"{shape}: too many for Hessians")
 
@@ -365,9 +366,10 @@ def _by_gradients(name: str, problem: Problem, goal: Goal) -> Minimiser[Any]:
     """Build a first-order method, followed by a second stage that bounds its optimality gap.
 
     The second stage is normally Newton's method. It uses only gradients if Hessians are expensive
-    and the penalty is strong enough to bound the gap without them.
+    and the penalty is strong enough to bound the gap without them, or if they are too large.
     """
-    if problem.n_coordinates <= WIDE or not _is_certified_by_penalty(problem, goal):
+    prefers_newton = problem.n_coordinates <= WIDE or not _is_certified_by_penalty(problem, goal)
+    if prefers_newton and problem.has_affordable_hessian:
         return SolverChain(_make_first_order(name, problem, goal), Newton(goal), goal.tol)
     return _certified_by_gradients(_make_first_order(name, problem, _stopping_early(goal)), problem)
 

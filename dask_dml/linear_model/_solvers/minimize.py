@@ -286,6 +286,10 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
     if state.gap <= tol or not (is_unpenalised and 0.0 < concordance < np.inf):
         return outcome
     here, goal = outcome.evaluation, Goal.from_problem(problem, tol, 1)
+    if here is None and not problem.has_affordable_hessian:
+        if state.value <= goal.vanishing:
+            state = replace(state, reason=check_convergence(obstacle=VANISHED))
+        return replace(outcome, state=state)
     if here is None or outcome.evaluated is None or (outcome.evaluated != state.point).any():
         here, passes = _evaluate(executor, problem, state.point, 2), passes + 1.0
     direction = _compute_flat_direction(state, cast("Array", here.hessian))
@@ -312,6 +316,25 @@ def recheck_certificate(executor: Executor, outcome: Outcome, tol: float) -> Out
         point, value = state.point + step.direction, here.value - 0.5 * step.decrement2
         state = replace(state, point=point, value=value, gap=step.gap_after, reason=reason)
     return replace(outcome, state=state, passes=passes)
+
+
+def certify_perfect_fit(executor: Executor, outcome: Outcome, tol: float) -> Outcome:
+    """Bound the unknown gap of least squares without a Hessian, if no residuals are left.
+
+    That is the usual result if there are fewer samples than features. The check takes one pass.
+    """
+    problem = outcome.problem
+    state = outcome.state
+    if not (problem.loss.is_quadratic and np.isnan(state.gap)):
+        return outcome
+    value = _evaluate(executor, problem, state.point, 1).value
+    # The optimum is at least 0. As in `bound_rounding`, the gap of an exact fit is relative to a
+    # tiny fraction of the target's variation.
+    size = _EXACT * 0.5 * problem.multiplier * float(problem.summary.target_moments.scatter)
+    if value <= tol * size:
+        gap = value / size if value else 0.0
+        state = replace(state, value=value, gap=gap, reason=check_convergence(is_exact=True))
+    return replace(outcome, state=state, passes=outcome.passes + 1.0)
 
 
 def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) -> Evaluation:
@@ -373,6 +396,11 @@ def bound_rounding(outcome: Outcome, names: Sequence[str]) -> tuple[SolverState,
         collinear = [repr(names[column]) for column in columns if column < len(names)]
     if collinear:
         return state, f"columns {', '.join(collinear)} are nearly collinear: drop one of them"
+    if evaluation is None and not problem.has_affordable_hessian:
+        return state, (
+            f"a better bound needs a Hessian, and {problem.n_coordinates:,} coefficients are too "
+            "many for one. Use a stronger L2 penalty, as in Ridge, or fewer features"
+        )
     if rounding_gap > _NOTABLE:
         number = int(np.argmax(parts.max(axis=0)[:-1]))
         return state, f"column {names[number]!r} or the target is far from zero: subtract its mean"
