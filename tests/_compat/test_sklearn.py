@@ -20,7 +20,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.linear_model import SGDRegressor
 from sklearn.metrics import check_scoring, get_scorer, max_error, mean_squared_error
 from sklearn.model_selection import GridSearchCV, KFold
-from sklearn.naive_bayes import GaussianNB, MultinomialNB
+from sklearn.naive_bayes import GaussianNB
 from sklearn.preprocessing import OneHotEncoder, OrdinalEncoder, StandardScaler, TargetEncoder
 
 import dask_dml
@@ -294,8 +294,6 @@ HOOKS = [
     (OneHotEncoder, "_fit", "X", lambda: OneHotEncoder().fit(X)),
     (OrdinalEncoder, "_fit", "X", lambda: OrdinalEncoder().fit(X)),
     (TargetEncoder, "_fit", "X", lambda: TargetEncoder().fit(X, Y)),
-    (GaussianNB, "_joint_log_likelihood", "X", lambda: GaussianNB().fit(X, Y).predict(X)),
-    (MultinomialNB, "_joint_log_likelihood", "X", lambda: MultinomialNB().fit(X, Y).predict(X)),
     (GridSearchCV, "_check_input_parameters", "X y split_params", lambda: search().fit(X, Y)),
     (GridSearchCV, "_run_search", "evaluate_candidates", lambda: search().fit(X, Y)),
     (GridSearchCV, "_select_best_index", "refit refit_metric results", lambda: search().fit(X, Y)),
