@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from itertools import pairwise
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import dask.array as da
 import numpy as np
@@ -86,7 +86,7 @@ class ColumnSum:
             for i in range(X.numblocks[0])
             for position, (j, part) in enumerate(parts)
         }
-        graph = HighLevelGraph.from_collections(name, tasks, dependencies=[X])
+        graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
         chunks = X.chunks[0], (self.n_sums,) * len(parts)
         result = self.add([da.Array(graph, name, chunks, dtype=np.float64)], dtype, across)
         return result if lengths is None else result.rechunk({0: lengths}, method="tasks")
@@ -109,7 +109,7 @@ class ColumnSum:
                 keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
                 tasks |= {key: (_add, group) for key, group in zip(keys, groups, strict=True)}
             tasks[name, i, *(0 for _ in across)] = (partial(_add_and_finish, self.finish), keys)
-        graph = HighLevelGraph.from_collections(name, tasks, dependencies=contributions)
+        graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, contributions))
         return LazyRows(graph, name, (row_chunks, *((m,) for m in across)), dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import dask.array as da
 import numpy as np
@@ -102,7 +102,7 @@ def map_chunks(method: Method, step: LazyTransformer, X: da.Array, dtype: DTypeL
             for i in range(X.numblocks[0]):
                 tasks[name, i, len(widths)] = (apply, (X.name, i, j))
             widths.append(len(columns))
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=[X])
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
     return da.Array(graph, name, (X.chunks[0], tuple(widths)), dtype=dtype)
 
 
