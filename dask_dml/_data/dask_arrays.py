@@ -113,9 +113,10 @@ def count_joined_bytes(X: da.Array) -> int:
 def advise_rechunking(row_nbytes: float) -> str:
     """Say how to get chunks of whole rows that fit in memory."""
     n_rows = max(int(BLOCK_BYTES / row_nbytes), 1)
+    # The buffers of Dask's default method, P2P, kill workers of 1 GB. Tasks can spill to disk.
     return (
-        f"rechunk it into fewer rows, with X.rechunk(({n_rows}, -1)) for a Dask array such as "
-        "dask.array.from_zarr(...), X.chunk(...) for a DataArray, or "
+        f"rechunk it into fewer rows, with X.rechunk(({n_rows}, -1), method='tasks') for a Dask "
+        "array, such as dask.array.from_zarr(...) or a DataArray's data, or with "
         "X.repartition(..., layout='horizontal') for a dataset"
     )
 
