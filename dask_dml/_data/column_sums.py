@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial, reduce
 from itertools import pairwise
-from typing import Any, Self, cast
+from typing import Any, cast
 
 import dask.array as da
 import numpy as np
@@ -52,22 +52,20 @@ class ColumnSum:
 
     def __call__(self, X: BlockMatrix) -> NDArray[Any]:
         """Return the result for whole rows."""
-        return self.finish(self.contribute(X)) if self.shortcut is None else self.shortcut(X)
+        if self.shortcut is not None:
+            return self.shortcut(X)
+        return self.finish(_compute_contribution(self.contribution, self.parameters, self.names, X))
 
-    def contribute(self, X: BlockMatrix) -> Array:
-        """Return the sums over the columns of X."""
-        with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
-            sums = self.contribution(X, **self.parameters)
-        check_finite(sums, X, self.names)
-        return sums
+    def split(self, widths: Sequence[int]) -> list[Callable[[BlockMatrix], Array]]:
+        """Return a function for the contribution of each range of columns, given their widths.
 
-    def split(self, widths: Sequence[int]) -> list[Self]:
-        """Return a `ColumnSum` for each range of adjacent columns, given their widths."""
+        Each holds only its own columns' parameters, since it may be sent to a party.
+        """
         return [self._select(slice(*edges)) for edges in pairwise(column_edges(widths))]
 
-    def _select(self, columns: slice) -> Self:
+    def _select(self, columns: slice) -> Callable[[BlockMatrix], Array]:
         parameters = {name: values[..., columns].copy() for name, values in self.parameters.items()}
-        return replace(self, parameters=parameters, names=self.names[columns], shortcut=None)
+        return partial(_compute_contribution, self.contribution, parameters, self.names[columns])
 
     def map_chunks(self, X: da.Array, dtype: DTypeLike, across: Sequence[int]) -> da.Array:
         """Return the lazy result of shape ``(n, *across)`` for an array with column chunks."""
@@ -80,9 +78,9 @@ class ColumnSum:
         # All tasks share one name, because Dask queues only large groups of similar tasks. It would
         # otherwise read chunks faster than their contributions are added up.
         name = f"contribution-{tokenize(X.name, self)}"
-        parts = [(j, part) for j, part in enumerate(self.split(X.chunks[1])) if part.names]
+        parts = [(j, part) for j, part in enumerate(self.split(X.chunks[1])) if X.chunks[1][j]]
         tasks: dict[Any, Any] = {
-            (name, i, position): (part.contribute, (X.name, i, j))
+            (name, i, position): (part, (X.name, i, j))
             for i in range(X.numblocks[0])
             for position, (j, part) in enumerate(parts)
         }
@@ -117,6 +115,18 @@ class ColumnSum:
             return REDUCTION_FAN_IN
         nbytes = int(n_rows) * self.n_sums * _FLOAT_BYTES
         return max(_TASK_BYTES // max(nbytes, 1), 2)
+
+
+def _compute_contribution(
+    contribution: Callable[..., Array],
+    parameters: Mapping[str, Array],
+    names: Sequence[str],
+    X: BlockMatrix,
+) -> Array:
+    with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
+        sums = contribution(X, **parameters)
+    check_finite(sums, X, names)
+    return sums
 
 
 def _add(contributions: Sequence[Array]) -> Array:

@@ -25,6 +25,7 @@ from dask_dml._data.conversion import check_finite, lazy_arrays, refuse_missing
 from dask_dml._data.dask_arrays import align_row_chunks, has_column_chunks, ravel_column
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
@@ -184,7 +185,7 @@ class KMeans(
         check_is_fitted(self)
         rows = open_rows(X, None, sample_weight)
         features = rows.X if rows.dataset is None else rows.dataset.X
-        if hasattr(rows.dataset, "owners") or not has_column_chunks(features):
+        if isinstance(rows.dataset, OwnedDataset) or not has_column_chunks(features):
             return -float(self._ask(Inertia(self.cluster_centers_), X, None, sample_weight))
         inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
         _, weight = rows.without_target().target_and_weight(self)

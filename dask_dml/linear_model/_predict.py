@@ -93,8 +93,8 @@ class FittedLinearModel(Estimator):
             """Multiply each column block in `parts` by its own slice of the coefficients."""
             slices = predictor.split([part.shape[1] for part in parts])
             return [
-                map_rows(own.contribute, part, np.float64, len(coef))
-                for own, part in zip(slices, parts, strict=True)
+                map_rows(contribute, part, np.float64, len(coef))
+                for contribute, part in zip(slices, parts, strict=True)
             ]
 
         def predict(features: Any) -> Any:

@@ -17,6 +17,7 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import clone
 from sklearn.utils.validation import validate_data
 
+from dask_dml._base.coordinates import remember_coordinates
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._data.columns.summaries import TableSummary, summarise_frame
 from dask_dml._data.columns.surrogate import SurrogateSample
@@ -109,6 +110,7 @@ def map_chunks(method: Method, step: LazyTransformer, X: da.Array, dtype: DTypeL
 def _select(step: LazyTransformer, columns: NDArray[np.intp]) -> LazyTransformer:
     """Return a copy of ``step`` that looks as if it had been fitted to these columns alone."""
     part = with_default_output(step)
+    remember_coordinates(part, None)  # Otherwise every task would carry those of all columns.
     part.n_features_in_ = len(columns)
     for name in step._column_attributes:
         if np.ndim(values := getattr(step, name)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -187,6 +188,8 @@ def test_no_row_leaves_its_owner(client, models, observers, received):
         own = [address for address, whom in whose.items() if whom == owner]
         assert sum(client.run(count, coef, workers=own).values()) == WIDTHS[owner]
         assert sum(client.run(count, coef, workers=others).values()) == 0
+        if owner != "shop":
+            assert sum(client.run(count, model.intercept_, workers=own).values()) == 0
         assert not any(value.tobytes() in frame for value in numbers[:50] for frame in here)
     # The recording does see scores once they are fetched.
     received.clear()
@@ -216,11 +219,13 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
         owned_cluster.scheduler.remove_plugin("done")
     assert 0.4 < score < 1.0
     workers = fetch_workers(client)
-    ran = [(key, owner_of(workers[at])) for key, at in done.at]
+    # A party's version of a task has a suffix.
+    ran = [
+        ((re.sub("-(pinned|sealed-.*)$", "", key[0]), *key[1:]), owner_of(workers[at]))
+        for key, at in done.at
+    ]
     # Parts are scored in tasks of one name, a name for each owner.
-    scoring = {
-        (key[0], owner) for key, owner in ran if key[0].startswith("compute_raw_predictions")
-    }
+    scoring = {(key[0], owner) for key, owner in ran if key[0].startswith("compute_contribution")}
     assert sorted(owner for _, owner in scoring) == sorted(OWNERS)
     assert len({name for name, _ in scoring}) == len(OWNERS)
     # Owners read their own columns; the shop, which has the target, does the rest.
@@ -230,7 +235,7 @@ def test_tasks_run_with_the_owners_whose_data_they_have(client, owned_cluster, m
     assert read["bank"] == {"bank"}
     assert all(found <= {owner} for owner, found in read.items())
     parts = {key for part in dataset.parts for key in part.__dask_graph__().to_dict()}
-    others = {o for key, o in ran if key not in parts and "compute_raw_predictions" not in str(key)}
+    others = {o for key, o in ran if key not in parts and "compute_contribution" not in str(key)}
     assert others == {"shop"}
 
 
