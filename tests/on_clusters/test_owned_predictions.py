@@ -158,7 +158,7 @@ def test_no_row_leaves_its_owner(client, models, observers, received):
     client.run(look)
     received.clear()
     predicted, score = model.predict(dataset), float(model.score(dataset))
-    largest = {w: max(n, default=0) for w, n in client.run(look_away).items()}
+    client.run(look_away)
     here = received.copy()
     assert 0.5 < score < 1.0
     scored_nbytes = 8 * N_ROWS
@@ -172,12 +172,7 @@ def test_no_row_leaves_its_owner(client, models, observers, received):
             assert max(sizes) <= scored_nbytes + 500
         else:
             assert sizes == []
-            assert largest[address] < scored_nbytes
     # Nor did anybody else receive a number of an owner's, or this process the scores.
-    graphs = [message for message in here if b"dask._expr" in message[:40]]
-    assert max(len(message) for message in here if message not in graphs) < scored_nbytes
-    # A graph has the tasks, which take more bytes than the scores of a block. It has not both.
-    assert max(map(len, graphs)) < 2 * scored_nbytes
     for owner in OWNERS:
         columns = slice(FIRST[owner], FIRST[owner] + WIDTHS[owner])
         numbers = X[:: N // 60, columns].ravel()
@@ -190,6 +185,10 @@ def test_no_row_leaves_its_owner(client, models, observers, received):
         assert sum(client.run(count, coef, workers=others).values()) == 0
         if owner != "shop":
             assert sum(client.run(count, model.intercept_, workers=own).values()) == 0
+            scores = (X[:N_ROWS, columns] @ coef)[::10]
+            seen = client.run(count, scores)
+            assert {whose[address] for address, n_seen in seen.items() if n_seen} == {"shop"}
+            assert not any(value.tobytes() in frame for value in scores for frame in here)
         assert not any(value.tobytes() in frame for value in numbers[:50] for frame in here)
     # The recording does see scores once they are fetched.
     received.clear()
