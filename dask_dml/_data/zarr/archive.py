@@ -108,8 +108,8 @@ def check_model_free(store: Any, overwrite: bool, storage_options: Options = Non
         check_free(resolve_location(store, storage_options), overwrite, "model")
         return
     url = os.fspath(store)
-    content = _read_file(url, storage_options)
     location = resolve_location(url, storage_options)
+    content = _read_file(str(location.folder or url), storage_options)
     check_outside_stores(location)
     if content is None:
         if list_names(location):

@@ -425,18 +425,25 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         return StoreLocation(RemoteStore(sync(access.request(connect)), access))
     if isinstance(store, str | Path):
         folder = as_local_path(store) or Path(store)
-        return StoreLocation(FolderStore(folder.absolute()))
+        return _locate_folder(folder)
     if isinstance(store, LocalStore):
-        return StoreLocation(FolderStore((store.root / path).absolute()))
+        return _locate_folder(store.root / path)
     if not isinstance(store, Store):
         raise StoreError(f"a store is a path, a URL or a zarr store, found {type(store).__name__}")
     url = str(store)
     if isinstance(store, FsspecStore):
         filesystem = _filesystem(store)
         if isinstance(filesystem, LocalFileSystem):
-            return StoreLocation(FolderStore(Path(store.path, path)))
+            return _locate_folder(Path(store.path, path))
         url = _normalise(str(filesystem.unstrip_protocol(store.path)))
     return StoreLocation(RemoteStore(store, RetryingAccess(url), path))
+
+
+def _locate_folder(folder: Path) -> StoreLocation:
+    # "absent/../store" looks empty, but names an existing store once a writer has made its parents.
+    return StoreLocation(
+        FolderStore(folder.resolve() if ".." in folder.parts else folder.absolute())
+    )
 
 
 def list_names(location: StoreLocation) -> list[str]:

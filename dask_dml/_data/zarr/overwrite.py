@@ -87,8 +87,8 @@ def check_checkpoint_folder(location: StoreLocation) -> None:
 
 def check_no_store(path: str | os.PathLike[str]) -> None:
     """Raise StoreExistsError if a file or folder is a Zarr store, contains one or is inside one."""
-    url = os.fspath(path)
-    location = resolve_location(url)
+    location = resolve_location(os.fspath(path))
+    url = os.fspath(location.folder or path)
     if _is_zipped_store(url):
         raise _refusal(location, "is a Zarr store")
     for key in iter_keys(location):
@@ -194,7 +194,8 @@ def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) 
         path = _without_version(key).rpartition("/")[0]
         if _get_top_name(key) not in store_names:
             continue
-        if not _OWN_KEY.fullmatch(key):
+        has_foreign_name = kind == "dataset" and path and _get_top_name(path) not in _DATASET_NAMES
+        if has_foreign_name or not _OWN_KEY.fullmatch(key):
             yield key
         elif path and _is_metadata(key):
             node = _parse(_read(location, key))
@@ -203,8 +204,7 @@ def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) 
             may_be_damaged = is_listed and not node.get("dimension_names")
             is_foreign_array = node.get("node_type") == "array" and not _is_own_array(key, node)
             is_foreign_group = node.get("node_type") == "group" and node.get("attributes")
-            has_foreign_name = kind == "dataset" and _get_top_name(path) not in _DATASET_NAMES
-            if has_foreign_name or is_foreign_group or (is_foreign_array and not may_be_damaged):
+            if is_foreign_group or (is_foreign_array and not may_be_damaged):
                 yield key
 
 

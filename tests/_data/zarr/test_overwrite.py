@@ -188,3 +188,22 @@ def test_a_foreign_store_in_s3_is_kept(s3):
     for overwrite in (False, True):
         write_model(f"{s3}/up/m.zip", overwrite)
         write_parquet(f"{s3}/up/table", overwrite)
+
+
+def test_a_path_through_an_absent_folder_does_not_hide_a_store(tmp_path):
+    write_foreign(tmp_path / "foreign")
+    shutil.make_archive(tmp_path / "foreign", "zip", tmp_path / "foreign")
+    before = read_files(tmp_path)
+    with pytest.raises(StoreExistsError, match="left alone"):
+        Ridge().fit(X, Y).save(f"{tmp_path}/absent/../foreign.zip", overwrite=True)
+    for write in (write_dataset, write_model, write_parquet, check_output_free):
+        with pytest.raises(StoreExistsError, match="left alone"):
+            write(f"{tmp_path}/absent/../foreign", overwrite=True)
+    assert read_files(tmp_path) == before
+
+
+def test_a_users_file_is_not_taken_for_a_chunk(tmp_path):
+    write_dataset(tmp_path / "ours")
+    (tmp_path / "ours/notes").mkdir()
+    (tmp_path / "ours/notes/c").write_text("mine")
+    assert_refused(tmp_path, write_dataset, "ours")
