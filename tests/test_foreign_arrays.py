@@ -257,3 +257,22 @@ def test_masked_integers_become_nan_if_floats_are_declared():
     integers = np.ma.masked_equal(np.arange(60), 59)[:, None]
     for X in (read_lazily(integers, float), read_lazily(integers).astype(float)):
         assert_allclose(StandardScaler().fit(X).mean_, 29)
+
+
+def test_numeric_coordinates_are_compared_by_value_with_arrays_and_frames():
+    depths = np.float32([0.1, 0.2, 0.3])
+    field = xr.DataArray(np.eye(3), dims=("time", "depth"), coords={"depth": depths})
+    model = dml.linear_model.Ridge().fit(field, [1.0, 2.0, 4.0])
+    for same in (field.assign_coords(depth=depths.astype(float)), field.to_pandas()):
+        np.testing.assert_array_equal(model.predict(same), model.predict(field))
+    with pytest.raises(DataError, match="another order"):
+        model.predict(field[:, ::-1].to_pandas())
+    with pytest.raises(DataError, match="another order"):
+        dml.preprocessing.StandardScaler().fit(field).inverse_transform(field[:, ::-1])
+    with pytest.raises(DataError, match="must have 2 dimensions"):
+        model.predict(field.chunk()[0])
+
+
+def test_a_list_of_masked_rows_keeps_its_masks():
+    rows = list(np.ma.masked_equal([[1.0], [-999.0]], -999.0))
+    assert dml.impute.SimpleImputer().fit(rows).statistics_.tolist() == [1.0]

@@ -12,7 +12,7 @@ from typing import Any
 
 from sklearn.pipeline import Pipeline
 
-from dask_dml._data.coordinates import compare_labels, read_coordinates
+from dask_dml._data.coordinates import compare_labels, format_label, read_coordinates
 from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.io.read_frame import are_table_files
@@ -54,8 +54,10 @@ def _get_names(X: Any) -> list[str] | None:
     if isinstance(X, str | PathLike) and not are_table_files(X):
         X = open_rows(X).X
     names = [*getattr(X, "columns", getattr(X, "feature_names", ()))]
-    is_named = all(isinstance(name, str) for name in names) and names != default_names(len(names))
-    return names if is_named else None
+    if names in (default_names(len(names)), [*range(len(names))]):
+        return None
+    # The levels of a MultiIndex may lack the names that stacked coordinates have.
+    return None if isinstance(names[0], tuple) else [*map(format_label, names)]
 
 
 def _iter_receivers(model: Any) -> Iterator[Any]:

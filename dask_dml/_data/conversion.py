@@ -83,6 +83,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return unwrap_array(values.data, argument)
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
+    if isinstance(values, list | tuple) and np.ma.MaskedArray in map(type, values):
+        values = np.ma.stack(values)
     if isinstance(values, np.ma.MaskedArray):
         return widen_and_fill(values)
     # Dask could run a further task of federated data on another party's worker.

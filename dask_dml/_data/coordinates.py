@@ -57,12 +57,12 @@ def _format_levels(levels: Mapping[Any, Any]) -> list[str]:
         # On a square grid, only the names tell stack(cell=("x", "y")) from stack(cell=("y", "x")).
         prefix = f"{name}=" if len(levels) > 1 else ""
         codes, distinct = pd.factorize(np.asarray(levels[name]), use_na_sentinel=False)
-        texts = np.array([prefix + _format_value(value) for value in distinct], dtype=object)
+        texts = np.array([prefix + format_label(value) for value in distinct], dtype=object)
         parts.append(texts[codes])
     return [*map(", ".join, zip(*parts, strict=True))]
 
 
-def _format_value(value: object) -> str:
+def format_label(value: object) -> str:
     """Format equal values alike, whichever dtype or unit of time a file has given them."""
     import pandas as pd
 
@@ -72,6 +72,8 @@ def _format_value(value: object) -> str:
         return str(pd.Timedelta(value))
     if isinstance(value, float | np.floating) and value.is_integer():
         return str(int(value))
+    if isinstance(value, float) and float(np.float32(value)) == value:
+        return str(np.float32(value))
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return str(value)

@@ -538,6 +538,11 @@ class Estimator(FitsNearWorkers, Storable):
     def _apply(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
         features = rows.dataset.X if rows.is_pinned else rows.features(self)
+        if features.ndim < 2:
+            raise DataError(
+                f"X must have 2 dimensions, found shape {features.shape}: select a single sample "
+                "with X[[i]] instead of X[i]"
+            )
         self._check_width(features.shape[1])
         return self._pin_to_parties(function(features), rows.X)
 

@@ -29,7 +29,7 @@ import pandas as pd
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from scipy.sparse import issparse
-from sklearn.base import BaseEstimator
+from sklearn.base import BaseEstimator, OneToOneFeatureMixin
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
@@ -288,6 +288,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """
         check_is_fitted(self)
         names = getattr(self, "feature_names_in_", pd.RangeIndex(self.n_features_in_))
+        if isinstance(self, OneToOneFeatureMixin) and is_data_array(X):
+            check_coordinates(self, X)
         rows = open_rows(X).X
         if not is_dask_collection(rows):
             return like_rows(super().inverse_transform(rows), X, self, names)
