@@ -6,14 +6,14 @@ The module `join` opens the stores and matches their rows by id.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import dask.array as da
 
 from dask_dml._data.base_dataset import BaseDataset, Parties
 from dask_dml._data.chunking import Layout, as_html
 from dask_dml._data.indexing import DatasetView
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
     # These imports are deferred because workers import this module: pandas takes 65 MB, and zarr is
@@ -35,8 +35,21 @@ class Party:
     is_pinned: bool
 
 
+class JoinedDataset(DatasetView):
+    """Base class of the datasets of several parties, which refuse to be used as arrays."""
+
+    def _refuse_values(self, *args: object, **kwargs: object) -> NoReturn:
+        raise IncompatibleError(
+            f"this call needs an array or single rows, but {self!r} joins the stores of several "
+            "parties: pass it to fit, predict or score of a model that supports federated data, or "
+            "have each party do this on its own store"
+        )
+
+    __array__ = __getitem__ = _refuse_values
+
+
 @dataclass(frozen=True, repr=False, eq=False)
-class OwnedDataset(DatasetView):
+class OwnedDataset(JoinedDataset):
     """A vertically partitioned dataset, whose columns are in the stores of different parties.
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="id")`. It contains the

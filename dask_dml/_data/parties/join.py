@@ -25,9 +25,10 @@ from dask_dml._data.conversion import compute_columns
 from dask_dml._data.dask_arrays import concatenate_columns
 from dask_dml._data.dataset import Dataset, open_dataset
 from dask_dml._data.dtypes import default_names
-from dask_dml._data.indexing import DatasetView, choose_row_chunks, select_rows
+from dask_dml._data.indexing import choose_row_chunks, select_rows
 from dask_dml._data.parties.access import NAME_SEPARATORS
 from dask_dml._data.parties.federated_dataset import (
+    JoinedDataset,
     OwnedDataset,
     Party,
     require_features,
@@ -374,7 +375,7 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
 
 
 @dataclass(frozen=True, repr=False, eq=False)
-class JoinedRows(DatasetView):
+class JoinedRows(JoinedDataset):
     """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are

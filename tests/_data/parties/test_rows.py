@@ -10,6 +10,7 @@ import scipy.sparse
 import dask_dml as dml
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression
+from dask_dml.preprocessing import StandardScaler
 
 RNG = np.random.default_rng(4)
 X = RNG.normal(size=(700, 3))
@@ -85,3 +86,10 @@ def test_stores_that_differ_are_refused(north, write, options, match):
 def test_arguments_that_do_not_go_together_are_refused(north, stores, options, match):
     with pytest.raises(IncompatibleError, match=match):
         dml.open_dataset([north] * stores, join="rows", **options)
+
+
+def test_joined_rows_say_why_they_are_no_array(north, write):
+    joined = dml.open_dataset([north, write()], join="rows", owners=["north", "south"])
+    for use in (np.asarray, list, lambda rows: rows[:3], StandardScaler().partial_fit):
+        with pytest.raises(IncompatibleError, match=r"'north'.*stores of several parties"):
+            use(joined)
