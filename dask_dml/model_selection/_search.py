@@ -94,6 +94,20 @@ def _open_data(
         yield X, y, params
 
 
+@contextmanager
+def _raising_original_error(backend: SharedPasses, estimator: object) -> Iterator[None]:
+    """If all fits fail, rerun one of them to raise its own error.
+
+    scikit-learn raises a long summary instead, in which our estimator's message is hard to find.
+    """
+    try:
+        yield
+    except ValueError:
+        if backend.failed is not None and takes_lazy_data(estimator):
+            backend.failed.raise_error()
+        raise
+
+
 def _delegate_to_best_estimator(name: str) -> Any:
     """Create a method that delegates to the best estimator.
 
@@ -183,15 +197,8 @@ class _Search(FitsNearWorkers):
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
         # there keeps the final refit from using it.
         backend.__dict__["terminate"] = config.unregister
-        try:
-            with config:
-                super().fit(X, y, **params)  # type: ignore[misc]
-        except ValueError:
-            # If all fits failed, scikit-learn raises a long summary in which our estimator's
-            # message is hard to find. Rerun one failed fit to raise that original error instead.
-            if backend.failed is not None and takes_lazy_data(self.estimator):
-                backend.failed.raise_error()
-            raise
+        with _raising_original_error(backend, self.estimator), config:
+            super().fit(X, y, **params)  # type: ignore[misc]
 
 
 @with_parameters
@@ -437,7 +444,12 @@ def cross_validate(estimator: Any, X: Any, y: Any = None, **options: Any) -> Any
     >>> results["test_r2"].round(2).tolist()
     [1.0, 1.0, 1.0]
     """
-    with _open_arguments(estimator, X, y, options) as arguments, parallel_config(SharedPasses()):
+    backend = SharedPasses()
+    with (
+        _open_arguments(estimator, X, y, options) as arguments,
+        _raising_original_error(backend, estimator),
+        parallel_config(backend),
+    ):
         results = sklearn.model_selection.cross_validate(**arguments)
     for fitted in results.get("estimator", ()):
         remember_coordinates(fitted, read_coordinates(X))
@@ -459,7 +471,12 @@ def cross_val_score(estimator: Any, X: Any, y: Any = None, **options: Any) -> An
     >>> cross_val_score(Ridge(alpha=0.01), X, X[:, 0], cv=3).round(2).tolist()
     [1.0, 1.0, 1.0]
     """
-    with _open_arguments(estimator, X, y, options) as arguments, parallel_config(SharedPasses()):
+    backend = SharedPasses()
+    with (
+        _open_arguments(estimator, X, y, options) as arguments,
+        _raising_original_error(backend, estimator),
+        parallel_config(backend),
+    ):
         return sklearn.model_selection.cross_val_score(**arguments)
 
 

@@ -31,6 +31,8 @@ from dask_dml.model_selection import (
     HyperbandSearchCV,
     RandomizedSearchCV,
     compute_n_splits,
+    cross_val_score,
+    cross_validate,
 )
 from dask_dml.model_selection import _cache as keeping
 from dask_dml.naive_bayes import GaussianNB
@@ -250,6 +252,9 @@ def test_an_error_of_all_fits_is_raised_itself():
     search = GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2)
     with pytest.raises(DataError, match=r"^(?!.*fits failed).*'b'"):
         search.fit(X, [0, 1, 0, 1])
+    for validate in (cross_validate, cross_val_score):
+        with pytest.raises(DataError, match=r"^(?!.*fits failed).*'b'"):
+            validate(LogisticRegression(), X, [0, 1, 0, 1], cv=2)
 
 
 def test_a_checkpoint_tells_functions_apart(rows, tmp_path):
