@@ -209,7 +209,8 @@ class FittedLinearModel(Estimator):
                 f"{name}.summary() needs a converged fit of one target without a penalty, since a "
                 "penalty biases coefficients: use LinearRegression, LogisticRegression(C=inf), "
                 "PoissonRegressor(alpha=0) or another GLM. A model that was loaded has "
-                "no summary: fit it again"
+                "no summary: fit it again. Nor has one whose columns stayed on different workers, "
+                "as those of several parties do"
             )
         columns, classes = self._column_names(), getattr(self, "classes_", None)
         return compute_inference_summary(name, likelihood, columns, classes, level)
