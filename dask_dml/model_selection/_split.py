@@ -32,8 +32,9 @@ from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._data.dtypes import SortKey, category_name, factorise, infer_sort_key
-from dask_dml._data.indexing import DatasetRows, DatasetView, take_partitions
+from dask_dml._data.indexing import take_partitions
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.parties.federated_dataset import JoinedDataset
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.param_validation import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
@@ -167,7 +168,7 @@ def _open(data: Any) -> Any:
     if is_dask_frame(data):
         return data
     opened = open_rows(data, argument="arrays", reads_files=True).X
-    if isinstance(opened, DatasetView) and not isinstance(opened, DatasetRows):
+    if isinstance(opened, JoinedDataset):
         raise IncompatibleError(
             f"train_test_split cannot split {opened.url}, which joins the stores of parties: "
             "let the parties write separate stores for training and testing, and open each set "

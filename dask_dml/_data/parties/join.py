@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import dask.array as da
 import numpy as np
+from dask.optimization import cull
 from numpy.typing import NDArray
 
 from dask_dml._data.base_dataset import Parties
@@ -69,6 +70,9 @@ class PartyReader:
         """Fetch an array from a party, without leaving it anywhere that Dask could copy it from."""
         if needs_cluster(dict(array.dask)):  # The user has put these values on the cluster.
             return compute_columns(values=array)["values"]
+        # The full graph may hold tasks of other parties, with the positions of their rows.
+        needed, _ = cull(dict(array.dask), array.__dask_keys__())
+        array = da.Array(needed, array.name, array.chunks, meta=array._meta)
         return np.asarray(self.run(party, methodcaller("compute", scheduler="synchronous"), array))
 
     def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
