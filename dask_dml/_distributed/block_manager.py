@@ -212,7 +212,8 @@ class BlockManager:
         ]
 
     def _load_chunks(self, source: DaskSource) -> None:
-        chunks = self._chunks = source.chunks()
+        chunks = source.chunks()
+        self._chunks = chunks
         cuts = self._cuts
         self._register_inputs(source)
         graph = merge_graphs([chunk[:1] for chunk in chunks])
@@ -261,9 +262,7 @@ class BlockManager:
             for column_block in assigned:
                 for part in self._list_parts_to_load(self._cuts[column_block].chunk):
                     keys_by_block.setdefault(self._columns.block(column_block), []).append(part.key)
-            futures = (
-                self._tasks.persist_sealed(graph, keys_by_block, worker) if keys_by_block else {}
-            )
+            futures = self._tasks.persist_sealed(graph, keys_by_block, worker)
             self._run_futures.update(futures.values())
             self._set_data(assigned, self._inputs | futures)
             self._trim_chunks(assigned)

@@ -178,9 +178,9 @@ class PartyWorkers(PartyReader):
                 # A new worker may still be importing this package in another thread. Importing Zarr
                 # at the same time could see a partially initialised module, so we wait for that.
                 ready = _drop_lost(run(asyncio.to_thread, pickle.loads, packed_function(int)))
-                if ready and (
-                    replies := _drop_lost(run(_call_with_access, call, workers=[*ready]))
-                ):
+                if not ready:
+                    continue
+                if replies := _drop_lost(run(_call_with_access, call, workers=[*ready])):
                     return replies
         raise ClusterError(
             f"the workers of party {party!r} were lost {1 + self._policy.retries} times while they "

@@ -149,6 +149,8 @@ class TaskSubmitter:
 
         The tasks are new in every call, so they never depend on another worker.
         """
+        if not keys_by_block:
+            return {}
         renamed: dict[DaskKey, DaskKey] = {}
         for block, keys in keys_by_block.items():
             for key in graph.list_needed(keys):
