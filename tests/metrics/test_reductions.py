@@ -209,7 +209,8 @@ def test_predictions_for_parties_are_not_shuffled_between_workers(tmp_path, monk
 def test_parties_with_different_columns_are_evaluated_in_the_caller(tmp_path, monkeypatch):
     dml.write_dataset(tmp_path / "bank", AMOUNTS[:, :1], SCORE, ids=np.arange(N))
     dml.write_dataset(tmp_path / "shop", AMOUNTS[:, 1:], None, ids=np.arange(N))
-    parties = dml.open_dataset([tmp_path / "bank", tmp_path / "shop"], join="id")
+    stores = [tmp_path / "bank", tmp_path / "shop"]
+    parties = dml.open_dataset(stores, join="id", owners=["bank", "shop"])
     model = Ridge().fit(parties)
     expected = pytest.approx(np.abs(model.predict(parties).compute() - SCORE).mean())
     monkeypatch.delattr(GraphPlan, "call")
