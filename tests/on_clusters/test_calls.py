@@ -101,14 +101,21 @@ def test_a_worker_that_does_not_finish_a_call_is_not_waited_for(
     def release():
         from dask_dml._engine import query
 
-        query.release()
+        getattr(query, "release", lambda: None)()
 
+    # A worker that an earlier test has restarted is so slow at first that it can lose all of its
+    # blocks. No shard would then finish in time to show that the victim's is late.
+    descent().fit(*data)
+    called.clear()
     victim = workers_of(client)[0]
     callbacks = [
         on_round(FIRST_CALL - 1, partial(on_worker, client, victim, hang)),
         on_round(FIRST_CALL, partial(on_worker, client, victim, release)),
     ]
-    fitted = descent(callbacks=callbacks).fit(*data)
+    try:
+        fitted = descent(callbacks=callbacks).fit(*data)
+    finally:
+        on_worker(client, victim, release)
     same_bits(fitted, expected)
     late = [answer for answer in called if len(answer.done) < 2]
     assert victim in {worker for answer in late for worker, _ in answer.undone}
