@@ -10,6 +10,7 @@ from pathlib import Path
 import dask
 import numpy as np
 import pytest
+import scipy.sparse
 from distributed import Client, Nanny, SpecCluster
 from support.clusters import start_cluster, workers_of
 
@@ -297,3 +298,25 @@ def test_any_worker_may_read_the_columns_of_owners_without_a_name(client, stores
     fitted = LogisticRegression(tol=1e-12).fit(dataset)
     whole = LogisticRegression(tol=1e-12, runtime=local).fit(*joined(stores, "two"))
     np.testing.assert_allclose(fitted.coef_, whole.coef_, atol=1e-8)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("convert", [np.asarray, scipy.sparse.csr_array])
+def test_workers_that_share_a_partys_chunk_keep_only_their_own_rows(
+    client, local, same_bits, on_round, tmp_path, convert
+):
+    rows = convert(np.tile(X, (100, 1)))
+    y = np.tile(TARGETS["two"], 100)
+    bank = dml.write_dataset(tmp_path / "bank", rows, y, chunks=len(y))
+    shop = dml.write_dataset(tmp_path / "shop", rows[:N], y[:N])
+    held_bytes = {}
+
+    def measure():
+        sizes = client.run(lambda dask_worker: (dask_worker.name, dask_worker.state.nbytes))
+        held_bytes.update(sizes.values())
+
+    dataset = dml.open_dataset([bank.url, shop.url], join="rows", owners=["bank", "shop"])
+    fitted = LogisticRegression(solver="lbfgs", callbacks=[on_round(3, measure)]).fit(dataset)
+    assert 1.0 < (held_bytes["bank-0"] + held_bytes["bank-1"]) / sum(bank.block_nbytes) < 1.8
+    pooled = dml.open_dataset([bank.url, shop.url], join="rows")
+    same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(pooled))
