@@ -507,6 +507,8 @@ def _start(client: Client, call: _Call, claim: Any, name: str | None) -> Job:
 def _pickle(call: _Call) -> PickledCall:
     try:
         pickled = pickle_call(call, [*call.args[1:], *call.kwargs.values()])
+    except IncompatibleError:
+        raise
     except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
         raise CannotDriveError(
             f"the estimator or its data cannot be pickled ({error}): remove locks, open files and "

@@ -21,6 +21,7 @@ class BaseDataset:
 
     url: str
     feature_names: list[str]
+    owner: str | None = None  # see `Dataset`
 
     @property
     def parties(self) -> Parties | None:

@@ -37,6 +37,7 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
+from dask_dml._data.parties.access import access_error
 from dask_dml._data.parties.federated_dataset import (
     OwnedDataset,
     require_features,
@@ -108,6 +109,8 @@ def open_rows(
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
     if isinstance(X, BaseDataset):
+        if X.owner is not None:
+            raise access_error(X.owner)  # A lazy result would fail only when it is computed.
         require_features(X)
     return Rows(
         X,

@@ -26,6 +26,7 @@ from distributed import Client, Future, futures_of
 
 from dask_dml._data.dask_arrays import LazyRows
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._data.parties.access import Locked, access_error
 
 # The attributes in which this package keeps what it knows about a dask frame.
 _FRAME_NOTES = ("_lengths", "_transformed")
@@ -106,6 +107,8 @@ class _CallPickler(_Pickler):
         self.generators: list[np.random.RandomState] = []
 
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, Locked):  # The driver's worker may belong to any party.
+            raise access_error(value.party)
         if isinstance(value, np.random.RandomState):
             self.generators.append(value)
         elif _is_estimator(value):

@@ -22,6 +22,12 @@ _reading_worker: ContextVar[Worker | None] = ContextVar("reading_worker", defaul
 NAME_SEPARATORS = ("-", "_", ".", "/")
 
 
+class Locked:
+    """Marks the locked store of a party, so that it can be recognised without importing Zarr."""
+
+    party: str
+
+
 def party_worker_addresses(party: str, workers: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Return the addresses of a party's workers, given the scheduler's information on all workers.
 

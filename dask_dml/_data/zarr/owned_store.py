@@ -7,10 +7,10 @@ from typing import NoReturn
 from zarr.abc.store import Store
 from zarr.storage import WrapperStore
 
-from dask_dml._data.parties.access import access_error, require_access
+from dask_dml._data.parties.access import Locked, access_error, require_access
 
 
-class OwnedStore(WrapperStore[Store]):
+class OwnedStore(Locked, WrapperStore[Store]):
     """A store that can be read only through `unlock`. It stays locked when it is pickled."""
 
     def __init__(self, store: Store, party: str) -> None:
