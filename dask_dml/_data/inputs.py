@@ -192,14 +192,10 @@ class Rows:
         origin = self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
         if origin is None:
             return self
-        return replace(
-            self,
-            X=self.X if self.dataset is None else origin.X,
-            y=origin.y if self.y is None else self.y,
-            sample_weight=origin.sample_weight
-            if self.sample_weight is None
-            else self.sample_weight,
-        )
+        X = self.X if self.dataset is None else origin.X
+        y = origin.y if self.y is None else self.y
+        weight = origin.sample_weight if self.sample_weight is None else self.sample_weight
+        return replace(self, X=X, y=y, sample_weight=weight)
 
     @property
     def dtype(self) -> np.dtype[Any]:

@@ -70,7 +70,8 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
             "of those parties, or leave owner out to save the whole model"
         )
     start, stop = owners[owner]
-    names, is_target = model["feature_names"], owner == ownership.target
+    names = model["feature_names"]
+    is_target = owner == ownership.target
     visible = {key: value if is_target or key in _SHARED else None for key, value in model.items()}
     return visible | {
         "kind": SLICE,
@@ -93,7 +94,8 @@ def join_slices(
                 f"load_model({url!r})"
             )
         part = decode(encoded, get_class)
-        own, owner = part["ownership"], part["owner"]
+        own = part["ownership"]
+        owner = part["owner"]
         ownership = ownership or own
         if own != ownership:
             raise IncompatibleError(
