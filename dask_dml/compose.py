@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 import sklearn.compose
+from dask.sizeof import sizeof
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import clone
@@ -26,7 +27,7 @@ from dask_dml._data.columns.branches import (
     stack_frames,
 )
 from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.summaries import sum_partitions
+from dask_dml._data.columns.summarise import finish, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import (
@@ -408,6 +409,12 @@ class _Summary:
     branches: dict[str, Any]
     ranks: NDArray[np.uint64]
     sample: pd.DataFrame
+
+    def __sizeof__(self) -> int:
+        return sum(map(sizeof, (self.ranks, self.sample, *self.branches.values())))
+
+    def finish(self) -> _Summary:
+        return replace(self, branches={name: finish(each) for name, each in self.branches.items()})
 
     def __add__(self, other: _Summary) -> _Summary:
         ranks = np.concatenate([self.ranks, other.ranks])

@@ -30,6 +30,7 @@ from dask_dml.errors import DataError
 if TYPE_CHECKING:
     # This module always imports pandas lazily, because workers import it and pandas takes 65 MB.
     import pandas as pd
+    import pyarrow as pa
 
 Column: TypeAlias = "pd.Series[Any] | list[Any]"
 # A function that converts a column to sortable values.
@@ -71,7 +72,12 @@ ANY_FORM = NumberFormat("")
 NEARLY_ALL = 0.95
 # R has no other way to mark a missing integer, and its tables reach Python with this value.
 R_MISSING_INTEGER = -(2**31)
-_PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
+# A longer exponent is the end of a hash, such as "12e45678".
+_PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
+# This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
+_RESPELLED = rf"^(?:{_PLAIN_NUMBER.pattern}|{'|'.join(BOOLEANS)})$"
+# Up to this many names are looked up faster in Python than by Arrow's kernels.
+_FEW_NAMES = 100
 # These match dates without separators. The year comes last in 052023 and 31122024, and first in
 # 202305 and 20241231.
 _YEAR_LAST = re.compile(r"\D*([0-9]{2}){1,2}(19|20)[0-9]{2}\D*")
@@ -372,6 +378,7 @@ def as_list(array: Any) -> list[Any]:
 def as_text(values: Any) -> Any:
     """Convert values to an Arrow string array, formatting non-strings with `category_name`."""
     import pyarrow as pa
+    from pyarrow import compute
 
     values = getattr(values, "array", values)
     with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
@@ -380,6 +387,12 @@ def as_text(values: Any) -> Any:
             text = text.combine_chunks()
         if pa.types.is_string(text.type) or pa.types.is_large_string(text.type):
             return text
+        if getattr(values, "dtype", np.dtype(object)).kind in "iuf":
+            is_float = pa.types.is_floating(text.type)
+            integers = text.cast(pa.int64()) if is_float else text  # raises on fractions
+            names = integers.cast(pa.large_string())
+            is_missing = compute.equal(names, str(R_MISSING_INTEGER))
+            return names if is_float else compute.if_else(is_missing, None, names)
     names = [None if is_missing_value(value) else category_name(value) for value in values]
     return pa.array(names, pa.large_string())
 
@@ -469,7 +482,7 @@ def category_name(value: Any) -> str:
     return str(value)
 
 
-def cast_categories(names: Sequence[str], dtype: Any) -> NDArray[Any]:
+def cast_categories(names: Sequence[str] | pa.Array, dtype: Any) -> NDArray[Any]:
     """Convert category names back to values of a column's dtype; unconvertible names stay text."""
     values = np.array(names, dtype=object)
     dtype = value_type(dtype)
@@ -491,6 +504,22 @@ def plain_name(text: str) -> str:
     return category_name(float(text)) if _PLAIN_NUMBER.fullmatch(text) else text
 
 
+def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
+    """Apply `plain_name` to an array without nulls."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    plain = compute.utf8_trim_whitespace(names)
+    is_integer = compute.ascii_is_decimal(plain)
+    integers = compute.ascii_lpad(compute.ascii_ltrim(plain.filter(is_integer), "0"), 1, "0")
+    is_unusual = compute.and_not(compute.match_substring_regex(plain, _RESPELLED), is_integer)
+    unusual = pa.array([*map(plain_name, names.filter(is_unusual).to_pylist())], names.type)
+    for mask, replacements in ((is_integer, integers), (is_unusual, unusual)):
+        if len(replacements):
+            plain = compute.replace_with_mask(plain, mask, replacements)
+    return plain
+
+
 def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     """Return each row's category code (-1 if missing) and the array of categories."""
     import pandas as pd
@@ -509,6 +538,31 @@ def factorise(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     return codes, categories
 
 
+def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Return each row's category code (-1 if missing), and the distinct names that occur."""
+    import pandas as pd
+    import pyarrow as pa
+
+    if isinstance(column.array, pd.arrays.ArrowStringArray):
+        return _encode_names(column.array.__arrow_array__())
+    codes, categories = factorise(column)
+    if isinstance(column.dtype, pd.CategoricalDtype):  # It may list those of all partitions.
+        used = np.flatnonzero(np.bincount(codes + 1)[1:])
+    else:
+        used = np.arange(len(categories))
+    # Several categories can have the same name, such as 1 and "1".
+    names = as_text(categories.take(used)).cast(pa.large_string())
+    recoding = np.full(len(categories) + 1, -1, np.int32)
+    recoding[used], names = _encode_names(pa.chunked_array([names]))
+    return recoding.take(codes), names
+
+
+def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    encoded = text.dictionary_encode().combine_chunks()
+    indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
+    return indices.to_numpy(), encoded.dictionary
+
+
 def read_codes(
     column: Column, codes: Mapping[str, int], other: int, missing: int
 ) -> NDArray[np.int32]:
@@ -516,23 +570,36 @@ def read_codes(
 
     Values that are not in ``codes`` get the code ``other``. Missing values get ``missing``.
     """
-    indices: Any = slice(-1)
-    categories: Any = column
     if not isinstance(column, list):
-        indices, categories = factorise(column)
-        categories = categories.tolist()
-    category_codes = []
-    for category in categories:
-        if not isinstance(category, str) and is_missing_value(category):
-            category_codes.append(missing)
+        indices, names = read_categories(column)
+        # A missing value has index -1, which selects the appended last entry.
+        return np.append(look_up_names(names, codes, other), np.int32(missing)).take(indices)
+    row_codes = []
+    for value in column:
+        if not isinstance(value, str) and is_missing_value(value):
+            row_codes.append(missing)
         else:
-            name = category_name(category)
-            category_codes.append(
-                codes[name] if name in codes else codes.get(plain_name(name), other)
-            )
-    # A missing value has index -1, which selects the appended last entry.
-    row_codes: NDArray[np.int32] = np.array([*category_codes, missing], np.int32)[indices]
-    return row_codes
+            name = category_name(value)
+            row_codes.append(codes[name] if name in codes else codes.get(plain_name(name), other))
+    return np.array(row_codes, np.int32)
+
+
+def look_up_names(
+    names: pa.LargeStringArray, codes: Mapping[str, int], other: int
+) -> NDArray[np.int32]:
+    """Return the code of each name, or else that of its `plain_name`, or else ``other``."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if len(names) <= _FEW_NAMES:
+        return read_codes(names.to_pylist(), codes, other, other)
+    known = pa.array([*codes], pa.large_string())
+    at = compute.index_in(names, known)
+    if at.null_count:
+        is_unknown = at.is_null()
+        respelled = compute.index_in(plain_names(names.filter(is_unknown)), known)
+        at = compute.replace_with_mask(at, is_unknown, respelled)
+    return np.array([*codes.values(), other], np.int32).take(at.fill_null(-1).to_numpy())
 
 
 def is_missing_value(value: Any) -> bool:

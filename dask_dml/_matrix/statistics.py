@@ -177,6 +177,10 @@ class ColumnStatistics(Moments):
         """Select columns by index."""
         return type(self)(*(getattr(self, f.name)[columns] for f in fields(self)))
 
+    def split(self) -> list[Self]:
+        """Return the statistics of each column, as Python numbers."""
+        return [*map(type(self), *(getattr(self, f.name).tolist() for f in fields(self)))]
+
     def without(self, columns: NDArray[np.bool_]) -> Self:
         """Return a copy in which the columns selected by a boolean mask have empty statistics."""
         empty = ColumnStatistics()

@@ -34,7 +34,7 @@ from dask_dml._compat.sklearn import (
     set_tfidf_transformer,
     validate_params,
 )
-from dask_dml._data.columns.summaries import sum_partitions
+from dask_dml._data.columns.summarise import sum_partitions
 from dask_dml._data.compute import run_sum
 from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding

@@ -14,7 +14,8 @@ from dask_dml._data.columns.dates import as_days
 from dask_dml._data.columns.encoders import WEEKDAYS, NumberEncoder, TimeEncoder
 from dask_dml._data.columns.parse_text import ISO, guess_number_format
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
-from dask_dml._data.columns.summaries import TableSummary, summarise_table
+from dask_dml._data.columns.summaries import TableSummary
+from dask_dml._data.columns.summarise import summarise_table
 from dask_dml._data.conversion import column_names, is_frame
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.dtypes import ANY_FORM, plain_column, read_floats, read_times
@@ -24,6 +25,8 @@ from dask_dml.errors import DataError
 
 # We let `TableVectorizer`'s rules decide the kinds. These options hide as few columns as they can.
 _OPTIONS = EncoderOptions(min_frequency=2, max_categories=1_000, text="drop", for_trees=True)
+# A profile keeps the counts of this many categories of a column.
+_MAX_CATEGORIES = 10_000
 # Times must span this many days before their distribution over a cycle says anything.
 _CYCLE_DAYS = {"weekday": 21.0, "hour": 0.9}
 
@@ -99,7 +102,7 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
     column = table.columns[name]
     if column.n_missing == table.n_rows:
         return RawColumn("empty", ANY_FORM)
-    counts = pd.Series(dict(column.category_counts.most_common()), dtype=np.int64)
+    counts = pd.Series(column.categories.most_common(_MAX_CATEGORIES), dtype=np.int64)
     if isinstance(encoder, NumberEncoder):
         return RawColumn("number", encoder.form, column.is_id_like, counts)
     # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
@@ -113,7 +116,7 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
     if column.numbers.n_finite + column.n_infinite == n_known:
         is_id = column.numbers.minimum < column.numbers.maximum
         return RawColumn("id" if is_id else "number", ANY_FORM, column.is_id_like, counts)
-    if len(column.category_counts) == 1 and (number_form := guess_number_format(column.text)):
+    if len(counts) == 1 and (number_form := guess_number_format(column.text)):
         return RawColumn("number", number_form, counts=counts)
     return RawColumn("text" if encoder is None and len(counts) > 1 else "category", counts=counts)
 

@@ -39,7 +39,8 @@ from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._data.chunking import BLOCK_BYTES
-from dask_dml._data.columns.summaries import TableSummary, sum_partitions
+from dask_dml._data.columns.summaries import TableSummary
+from dask_dml._data.columns.summarise import sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates

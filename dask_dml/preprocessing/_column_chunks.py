@@ -19,7 +19,8 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._base.coordinates import remember_coordinates
 from dask_dml._compat.sklearn import with_default_output
-from dask_dml._data.columns.summaries import TableSummary, summarise_frame
+from dask_dml._data.columns.summaries import SummaryOptions
+from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.compute import add_in_tree, run
 from dask_dml._data.dtypes import float_type
@@ -53,13 +54,15 @@ def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
     validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
 
 
-def _summarise_chunk(chunk: NDArray[Any], number: int, start: int, counts: bool) -> TableSummary:
+def _summarise_chunk(chunk: NDArray[Any], number: int, start: int, counts: bool) -> PartialSummary:
     frame = pd.DataFrame(chunk, pd.RangeIndex(start, start + len(chunk)), copy=False)
-    return summarise_frame(frame, number, counted={*map(str, frame.columns)} if counts else ())
+    options = SummaryOptions(counted={*map(str, frame.columns)} if counts else ())
+    return summarise_partition(frame, number, options=options)
 
 
-def _fit_summary(step: LazyTransformer, dtype: DTypeLike, summary: TableSummary) -> LazyTransformer:
-    source = pd.DataFrame(np.empty((0, len(summary.columns)), dtype))
+def _fit_summary(step: LazyTransformer, dtype: DTypeLike, total: PartialSummary) -> LazyTransformer:
+    summary = total.finish()
+    source = pd.DataFrame(np.empty((0, len(summary.names)), dtype))
     part: LazyTransformer = clone(step)
     part._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
     return part

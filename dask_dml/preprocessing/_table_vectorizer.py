@@ -41,7 +41,8 @@ from dask_dml._data.columns.schema import (
     reconcile,
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
-from dask_dml._data.columns.summaries import TableSummary, summarise_frame, summarise_table
+from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
+from dask_dml._data.columns.summarise import summarise_partition, summarise_table
 from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions, with_whole_samples
@@ -315,7 +316,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             is_remote = is_dask_frame(table) and cluster_client() is not None
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
-            summary = summary or summarise_table(table, y=self._open_target(table, y))
+            summary = summary or summarise_table(
+                table, self._summary_options, y=self._open_target(table, y)
+            )
             call.size = summary.n_rows, n_columns, len(summary.partitions)
         if summary.n_rows < 2:
             raise DataError(
@@ -354,13 +357,20 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _needs_target(self) -> bool:
         return self.interactions
 
+    @property
+    def _summary_options(self) -> SummaryOptions:
+        return SummaryOptions(
+            min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
+            samples_rows=self.interactions,
+        )
+
     def _summariser(self, table: FrameEncoding, later: Sequence[Any] = ()) -> Any:
         """Return the function that summarises one partition.
 
         `ColumnTransformer` calls it during the single pass that fits all of its transformers.
         """
         self._check_arguments()
-        return partial(summarise_frame, columns=[*table.columns])
+        return partial(summarise_partition, options=self._summary_options, columns=table.columns)
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()

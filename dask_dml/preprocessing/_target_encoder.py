@@ -9,32 +9,28 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
-import dask.array as da
 import numpy as np
-import pandas as pd
 import sklearn.preprocessing
 from numpy.typing import NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._compat.sklearn import validate_params, with_default_output
+from dask_dml._data.columns.cross_fitting import with_groups
+from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
-    GROUP_COLUMN,
     MAX_TARGET_CLASSES,
     N_GROUPS,
-    get_moments,
-    group_rows,
+    TargetSums,
+    select_training_groups,
+    shrink_means,
 )
-from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.dask_arrays import align_row_chunks
 from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
     as_frame,
     bind_converter,
-    freeze_frames,
-    is_dask_frame,
     unchanged,
 )
 from dask_dml.errors import DataError, IncompatibleError
@@ -76,93 +72,77 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         validate_params(self)
         self._fit(X.counted, **_OPTIONS)
-        labels = X.targets[X.columns[0]]["label"]
-        classes = np.unique(np.array(labels.dropna().tolist()))
-        is_many = bool(labels.isna().any()) or len(classes) > MAX_TARGET_CLASSES
+        labels = X.targets[X.columns[0]].labels
+        classes = np.array([] if labels is None else labels.tolist())
+        is_many = labels is None or len(classes) > MAX_TARGET_CLASSES
         self.target_type_ = self.target_type
         # Build a small stand-in for y, to infer the target type. Each class is repeated, because
         # scikit-learn warns if most samples have a unique class.
         some = np.resize(classes, min(X.n_rows, 3 * len(classes)))
         if self.target_type == "auto":
-            self.target_type_ = "continuous" if labels.isna().any() else type_of_target(some)
+            self.target_type_ = "continuous" if labels is None else type_of_target(some)
         is_continuous = self.target_type_ == "continuous"
         if classes.dtype.kind not in "biuf" if is_continuous else is_many:
+            given = "continuous values" if labels is None else f"values such as {classes.item(0)!r}"
             raise DataError(
-                f"y has values such as {labels.iloc[0]!r}, and TargetEncoder(target_type="
+                f"y has {given}, and TargetEncoder(target_type="
                 f"{self.target_type_!r}) needs "
                 + ("numbers" if is_continuous else f"up to {MAX_TARGET_CLASSES} classes")
                 + ": choose another target_type"
             )
         self.classes_ = None if is_continuous else classes
-        self._set_encodings(X, None, 1)
+        self._set_encodings(self._sum_by_category(X), None, 1)
 
-    def _sums_by_category(self, X: SurrogateSample) -> list[pd.DataFrame]:
-        """Return one DataFrame of per-category target statistics for each input column.
+    def _sum_by_category(self, X: SurrogateSample) -> list[TargetSums]:
+        """Return each column's target sums for its ``categories_``, and then for all other values.
 
-        Two columns are added to the statistics in ``X.targets``:
-
-        - ``category``: the index into ``categories_``, or -1 if the value was too rare to count.
-        - ``is_known``: False for values outside user-specified ``categories``. Their ``category``
-          is -1 since scikit-learn 1.10, and 0 in earlier versions.
+        scikit-learn before 1.10 counts values outside user-specified ``categories`` as the first.
         """
-        codes, is_known = self._transform(X.counted, **_OPTIONS)
+        return self._pool_targets(X, self._transform(X.counted, **_OPTIONS)[0])
+
+    def _pool_targets(self, X: SurrogateSample, codes: NDArray[np.intp]) -> list[TargetSums]:
+        """Pool the target sums by the code of each counted value; the code -1 comes last."""
+        sizes = [len(categories) + 1 for categories in self.categories_]
         return [
-            sums.assign(
-                category=np.where(sums["level"] < 0, -1, codes[sums["level"], j]),
-                is_known=is_known[sums["level"], j],
-            )
-            for j, sums in enumerate(X.targets[name] for name in X.columns)
+            X.targets[name].pool(np.append(own, -1) % size, size)
+            for name, own, size in zip(X.columns, codes.T, sizes, strict=True)
         ]
 
-    def _set_encodings(self, X: SurrogateSample, fold: int | None, n_folds: Any) -> Self:
+    @property
+    def _encoded_labels(self) -> list[Any]:
+        """The class of each feature that a column becomes, or None for a continuous target."""
+        if self.classes_ is None:
+            return [None]
+        if self.target_type_ != "binary":
+            return [*self.classes_]
+        return [self.classes_[-1] if len(self.classes_) > 1 else np.nan]  # No label equals NaN.
+
+    def _set_encodings(self, sums: Sequence[TargetSums], fold: int | None, n_folds: int) -> Self:
         """Compute the encodings and the target mean from all samples outside ``fold``."""
-        results = []
-        for j, sums in enumerate(self._sums_by_category(X)):
-            sums = sums[sums["group"] % n_folds != fold]
-            if sums.empty:
-                raise DataError(
-                    f"X has {X.n_rows} rows, too few for the {n_folds} folds of TargetEncoder: "
-                    "give it more rows, or call fit and then transform"
-                )
-            at = sums["category"].to_numpy()
-            outputs = [sums]
-            if self.classes_ is not None:
-                labels, first = sums["label"], self.classes_[0]
-                is_binary = self.target_type_ == "binary"
-                hits = [labels != first] if is_binary else [labels == c for c in self.classes_]
-                outputs = [sums.assign(mean=hit.astype(float), scatter=0.0) for hit in hits]
-            results += [self._shrink(each, at, len(self.categories_[j])) for each in outputs]
-        self.encodings_ = [encoding for encoding, _ in results]
-        means = np.array([mean for _, mean in results[-len(outputs) :]])
+        groups = select_training_groups(fold, n_folds)
+        labels = self._encoded_labels
+        if not sums[0].compute_moments(labels[0], groups).weight.any():
+            n_rows = int(sums[0].compute_moments(labels[0]).weight.sum())
+            raise DataError(
+                f"X has {n_rows} rows, too few for the {n_folds} folds of TargetEncoder: "
+                "give it more rows, or call fit and then transform"
+            )
+        results = [
+            shrink_means(own.compute_moments(label, groups), self.smooth)
+            for own in sums
+            for label in labels
+        ]
+        self.encodings_ = [encoding[:-1] for encoding, _ in results]
+        means = np.array([mean for _, mean in results[: len(labels)]])
         self.target_mean_ = means if self.target_type_ == "multiclass" else means[0]
         return self
-
-    def _shrink(
-        self, sums: pd.DataFrame, at: NDArray[np.intp], n_categories: int
-    ) -> tuple[NDArray[np.float64], float]:
-        """Return ``(encodings, global_mean)``; each category's mean is shrunk to the global one.
-
-        ``at`` holds the category of each row of ``sums``. See Micci-Barreca (2001).
-        """
-        moments, size = get_moments(sums), n_categories + 1
-        overall = moments.pool(np.zeros_like(at), 1)
-        # `at % size` sends categories that were too rare to count (-1) to an extra last entry.
-        pooled = moments.pool(at % size, size)
-        n, average = pooled.weight, float(overall.mean[0])
-        with np.errstate(invalid="ignore", divide="ignore"):
-            if self.smooth == "auto":
-                weight = overall.variance * n / (overall.variance * n + pooled.variance)
-            else:
-                weight = n / (n + self.smooth)
-            shrunk = (weight * pooled.mean + (1.0 - weight) * average)[:-1]
-        return np.where(np.isnan(shrunk), average, shrunk), average
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         n_folds, y = self._count_folds(), self._get_target(table, y)
         table = self._fit_table(table, y)
         X, plain = table.surrogate, with_default_output(self)
         if self.classes_ is not None:
-            sizes = X.targets[X.columns[0]].groupby("label")["n"].sum()
+            sizes = X.targets[X.columns[0]].count_labels()
             if (fewest := int(sizes.min())) < n_folds <= sizes.max():
                 warnings.warn(
                     f"The least populated class in y has only {fewest} members, which is less than "
@@ -170,10 +150,11 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                     UserWarning,
                     stacklevel=3,
                 )
-        encoders = [copy(plain)._set_encodings(X, fold, n_folds) for fold in range(n_folds)]
+        sums = self._sum_by_category(X)
+        encoders = [copy(plain)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
         encoding = replace(
             table,
-            frame=_with_groups(table, y),
+            frame=with_groups(table.frame, y, table.lengths or ()),
             converter=bind_converter(partial(_cross_fit, encoders, table.columns), table.converter),
             columns=self._names_out,
             dtype=np.dtype(np.float64),
@@ -208,7 +189,11 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
         Each fold has its own encoder, so an output column has one value per category and fold.
         """
-        by_category, columns = self._sums_by_category(X), []
+        codes, is_known = self._transform(X.counted, **_OPTIONS)
+        by_category = self._pool_targets(X, np.where(is_known, codes, -1))
+        folds = [~select_training_groups(fold, len(encoders)) for fold in range(len(encoders))]
+        label = self._encoded_labels[0]
+        columns = []
         for k, j in enumerate(self._sources):
             # Samples with an unknown category are encoded as the target mean.
             means = [np.ravel(each.target_mean_) for each in encoders]
@@ -218,9 +203,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                     for each, mean in zip(encoders, means, strict=True)
                 ]
             )
-            sums, counts = by_category[j], np.zeros(values.shape)
-            at = sums["group"] % len(encoders), sums["category"].where(sums["is_known"], -1)
-            np.add.at(counts, at, sums["n"])
+            counts = np.array([by_category[j].compute_moments(label, own).weight for own in folds])
             columns.append(ColumnValues.of_counts(values.ravel(), counts.ravel(), X.n_sampled))
         return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
@@ -236,33 +219,6 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _sources(self) -> list[int]:
         n_outputs = len(self.encodings_) // self.n_features_in_  # one per class if multiclass
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
-
-
-def _with_groups(table: FrameEncoding, y: Any) -> Any:
-    """Return ``table.frame`` plus the column `GROUP_COLUMN`, which determines each row's fold.
-
-    The column holds a random number below `N_GROUPS`, and the fold is that number modulo the number
-    of folds. `group_rows` is deterministic, so each row gets the same number as during fitting.
-    """
-    import dask.dataframe as dd
-
-    from dask_dml._compat.dask import per_partition, share_source
-
-    if is_dask_frame(y) and share_source([table.frame, y]):
-        frame, y = freeze_frames(table.frame, y)
-    else:
-        (frame,) = freeze_frames(table.frame)
-        rows = da.empty(sum(table.lengths or ()), chunks=(table.lengths,))
-        y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
-    numbers, meta = (
-        per_partition(range(len(table.lengths or ()))),
-        frame._meta.assign(**{GROUP_COLUMN: 0}),
-    )
-    return frame.map_partitions(_add_groups, y, numbers, meta=meta, enforce_metadata=False)
-
-
-def _add_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
-    return part.assign(**{GROUP_COLUMN: group_rows(part, y, number)})
 
 
 def _cross_fit(

@@ -12,8 +12,8 @@ import pandas as pd
 from dask.delayed import Delayed, delayed
 from scipy.sparse import csr_matrix, hstack, issparse
 
+from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.surrogate import SurrogateSample
-from dask_dml._data.columns.target_sums import GROUP_COLUMN
 from dask_dml._data.conversion import read_local_features, unwrap_array
 from dask_dml._data.dask_frames import (
     EncodedRows,

@@ -58,6 +58,8 @@ RowMask: TypeAlias = NDArray[np.bool_]
 # which preserves the extreme values.
 CLIP_STDS = 5.0
 MISSING, OTHER = "missing", "other"
+# Name of the temporary column that holds each training row's group for cross fitting.
+GROUP_COLUMN = "\0group"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
 # Mean and standard deviation of the day of the month.

@@ -90,6 +90,24 @@ _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 _SWAP_DAY_AND_MONTH = str.maketrans("dm", "md")
 _DIGITS = {"%Y": r"\d{4}", "%p": "[AaPp][Mm]", "%b": "[A-Za-z]{3}"}
 ISO = "ISO8601"
+# Every run of letters that the formats above allow, in any case.
+_FORMAT_WORDS = "|".join([
+    *sorted(unit for unit in UNITS if unit.isalpha()),
+    "inf|infinity",
+    "t|z|utc|am|pm|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec",
+    "p|pt|dt|w|days?|h|hours?|m|min|minutes?|s|sec|seconds?|ms",
+])  # fmt: skip
+# The letters d (days) and e (exponent) abound in hashes, so they count only where they make sense.
+_PARSABLE = (
+    rf"(?i)^(?:[^a-z]*(?:e[^a-z]+|d\s*)?"
+    rf"|(?:[^a-z]*[de])?(?:^|[^a-z]+)(?:{_FORMAT_WORDS})(?:[^a-z].*)?"
+    rf"|\s*(?:{'|'.join(map(re.escape, sorted({*MISSING_MARKS, *BOOLEANS})))})\s*)$"
+)
+_PARSABLE_BY_PYTHON = re.compile(_PARSABLE, re.ASCII)
+# For up to this many strings, Python is done before Arrow has compiled `_PARSABLE`.
+_FEW_STRINGS = 200
+# The memory that a pattern takes in a `TextSummary`, with its count and its example.
+_PATTERN_BYTES = 220
 
 
 @cache
@@ -101,6 +119,12 @@ def _time_patterns() -> dict[str, re.Pattern[str]]:
         for date, clock in product(_DATES, _CLOCKS)
     }
     return {ISO: _ISO_TIME} | {form: re.compile(p, re.ASCII) for form, p in forms.items()}
+
+
+@cache
+def _any_time_pattern() -> re.Pattern[str]:
+    """Match the start of every format in `_time_patterns`."""
+    return re.compile("|".join(_time_patterns()[form].pattern for form in (ISO, *_DATES)))
 
 
 @dataclass(frozen=True)
@@ -145,6 +169,10 @@ class TextSummary:
         """Number of rows whose text is not a missing-value marker."""
         return self.known.total() + self.n_uncounted
 
+    @property
+    def nbytes(self) -> int:
+        return _PATTERN_BYTES * len(self.patterns)
+
     def __add__(self, other: TextSummary) -> TextSummary:
         patterns = self.patterns + other.patterns
         # Only the most frequent patterns are kept, which bounds the size of the summary.
@@ -161,13 +189,31 @@ class TextSummary:
         )
 
 
+def may_parse(text: Any) -> NDArray[np.bool_]:
+    """Return which strings may be a number, a time, a boolean or a missing-value marker.
+
+    This rules out most words and ids much faster than their patterns could be counted. ``text``
+    is an Arrow array without nulls.
+    """
+    from pyarrow import compute
+
+    is_candidate: NDArray[np.bool_] = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
+    short = text if is_candidate.all() else text.filter(is_candidate)
+    if len(short) <= _FEW_STRINGS:
+        matches = [*map(bool, map(_PARSABLE_BY_PYTHON.match, short.to_pylist()))]
+    else:
+        matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
+    is_candidate[is_candidate] = matches
+    return is_candidate
+
+
 def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSummary:
     """Count the digit patterns and datetime formats in an Arrow string array, ignoring nulls.
 
     ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
     of rows in which each value occurs.
     """
-    codes, patterns = _encode_patterns(text)
+    codes, patterns = _dictionary_encode(_replace_digits(text))
     if rows is not None:
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     counts = np.bincount(codes + 1, rows, len(patterns) + 1)[1:].astype(np.int64)
@@ -178,13 +224,19 @@ def summarise_text(text: Any, rows: NDArray[np.int64] | None = None) -> TextSumm
     counted = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
     pattern_counts: Counter[str] = Counter()
     examples: dict[str, str] = {}
-    for at in counted[counts[counted] > 0].tolist():
-        pattern = patterns[at].strip()
-        pattern_counts[pattern] += int(counts[at])
-        examples.setdefault(pattern, text[int(first[at])].as_py()[:MAX_TEXT_BYTES].strip())
+    counted = counted[counts[counted] > 0]
+    for pattern, count, example in zip(
+        map(str.strip, patterns.take(counted).to_pylist()),
+        counts[counted].tolist(),
+        text.take(first[counted]).to_pylist(),
+        strict=True,
+    ):
+        pattern_counts[pattern] += count
+        examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
+    date_patterns = [*filter(_any_time_pattern().match, pattern_counts)]
     times, ends = Counter[str](), {}
     for form, regex in _time_patterns().items():
-        if any(map(regex.fullmatch, pattern_counts)):
+        if any(map(regex.fullmatch, date_patterns)):
             read = read_times(text, form)
             known = np.flatnonzero(~np.isnat(read) & (codes >= 0))
             times[form] = len(known) if rows is None else int(rows[known].sum())
@@ -424,11 +476,16 @@ def _parse_time(text: str, form: str) -> datetime | None:
 
 def _factorise(text: Any) -> tuple[NDArray[np.intp], list[str]]:
     """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
+    codes, values = _dictionary_encode(text)
+    return codes, values.to_pylist()
+
+
+def _dictionary_encode(text: Any) -> tuple[NDArray[np.intp], Any]:
     encoded = text.dictionary_encode()
     if hasattr(encoded, "combine_chunks"):
         encoded = encoded.combine_chunks()
     codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
-    return codes.astype(np.intp), encoded.dictionary.to_pylist()
+    return codes.astype(np.intp), encoded.dictionary
 
 
 def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
@@ -436,6 +493,10 @@ def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
 
     Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
     """
+    return _factorise(_replace_digits(text))
+
+
+def _replace_digits(text: Any) -> Any:
     import pyarrow as pa
     from pyarrow import compute
 
@@ -448,12 +509,11 @@ def _encode_patterns(text: Any) -> tuple[NDArray[np.intp], list[str]]:
     valid, offsets, data = text.buffers()
     starts = np.frombuffer(offsets, np.int64)[text.offset : text.offset + len(text) + 1]
     characters = np.frombuffer(data or b"", np.uint8)
-    patterns = _PATTERN_OF[characters]
+    patterns = _PATTERN_OF.take(characters)
     _keep_leading_zeros(patterns, characters, starts)
-    changed = pa.LargeStringArray.from_buffers(
+    return pa.LargeStringArray.from_buffers(
         len(text), offsets, pa.py_buffer(patterns), valid, text.null_count, text.offset
     )
-    return _factorise(changed)
 
 
 def _keep_leading_zeros(

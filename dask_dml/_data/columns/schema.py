@@ -34,7 +34,8 @@ from dask_dml._data.columns.encoders import (
 )
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.select_encoder import EncoderChoice
-from dask_dml._data.columns.summaries import ColumnSummary, TableSummary, release_unused_memory
+from dask_dml._data.columns.summaries import ColumnSummary, TableSummary
+from dask_dml._data.columns.summarise import release_unused_memory
 from dask_dml._data.compute import run
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._data.dtypes import ANY_FORM, Column, as_text, is_missing_value, plain_column
@@ -110,10 +111,11 @@ def _learn_column(
     encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
 ) -> ColumnSchema:
     categories = encoder.categories if isinstance(encoder, CategoryEncoder) else ()
-    n_missing = column.n_missing + sum(
-        column.category_counts[x] for x in MISSING_MARKS.difference(categories)
+    n_missing = column.n_missing + column.name_counts.count_rows(
+        MISSING_MARKS.difference(categories)
     )
-    n_rare = n_rows - n_missing - sum(column.category_counts[each] for each in categories)
+    n_frequent = column.categories.count_rows(categories) if categories else 0
+    n_rare = n_rows - n_missing - n_frequent
     schema = ColumnSchema(
         n_missing / n_rows, n_rare / n_rows, is_guess=notation.is_guess, type=column.type
     )

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
+from pyarrow import compute
 
 from dask_dml._data.columns import encoders, parse_text
+from dask_dml._data.columns.category_counts import CategoryCounts
 from dask_dml._data.columns.dates import DAY_OF_MONTH, TrainingPeriod
 from dask_dml._data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._data.columns.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.summaries import Calendar, ColumnSummary, TableSummary
-from dask_dml._data.dtypes import ANY_FORM, NEARLY_ALL, as_text, read_floats
+from dask_dml._data.dtypes import ANY_FORM, NEARLY_ALL, as_text, category_name, read_floats
 from dask_dml._data.parse_warnings import describe_unparsed
 from dask_dml._matrix.statistics import ColumnStatistics
 
@@ -32,6 +35,7 @@ _FEW_NUMBERS = 10
 # strings. Counting requires parsing, since strings such as "1" and "1.0" denote the same number.
 _FEW_TEXTS = 100
 _HASHED_WIDTH = 128
+_SAMPLED_NAMES = 1_000
 _SECOND = 1 / 86_400  # in days
 # With ``splines=True``, a numeric column is split into at most `_MAX_BINS` bins, and a datetime
 # column into at most `_MAX_PERIODS` time intervals. There are fewer if a bin or interval would
@@ -90,7 +94,7 @@ def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[Encode
         if isinstance(each.encoder, NumberEncoder)
         if each.encoder.has_missing and not (each.encoder.categories or each.encoder.edges)
     }
-    unmarked = sorted(marked, key=marked.__getitem__)[_MAX_MISSING_INDICATORS:]
+    unmarked = {*sorted(marked, key=marked.__getitem__)[_MAX_MISSING_INDICATORS:]}
     limited = []
     for each in choices:
         if each.column in unmarked and isinstance(each.encoder, NumberEncoder):
@@ -105,16 +109,16 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     n_known = table.n_rows - column.n_missing
     if n_known == column.n_infinite:
         return EncoderChoice(name, None, f"no row has a {'finite ' if n_known else ''}value")
-    n_marks = sum(column.text.patterns[mark] for mark in MISSING_MARKS)
+    n_marks = column.text.patterns.total() - column.text.known.total()
     n_given = n_known - n_marks - column.n_infinite
     time_form = _select_time_format(column)
     times = table.times(name, time_form)
     unread = _describe_unparsed(column, table.n_rows, n_given, times.days.n_finite, time_form)
     if unread is not None:
         return _choose_time(name, column, table.n_rows, times, time_form, unread, options)
-    if len(column.category_counts) > _FEW_NUMBERS and 2 * column.text.times.total() > n_given:
+    if 2 * column.text.times.total() > n_given and len(column.categories) > _FEW_NUMBERS:
         dates = (x for x in column.text.examples.values() if parse_text.read_time(x, ISO) is None)
-        example = next(dates, next(iter(column.category_counts)))
+        example = next(dates, next(iter(column.categories.most_common(1))))
         reason = (
             f"dates like {example!r} have mixed formats, or the order of day and month is "
             "ambiguous; convert them with pandas.to_datetime(..., format=...)"
@@ -155,20 +159,23 @@ def _describe_unparsed(
         return None
     if n_read >= n_given:
         return ""
-    names = [name for name in column.category_counts if name.strip() not in MISSING_MARKS]
-    text = as_text(names)
+    categories = column.categories
+    stripped = compute.utf8_trim_whitespace(categories.names)
+    is_given = ~np.asarray(compute.is_in(stripped, as_text([*MISSING_MARKS])))
+    text = categories.names.filter(is_given)
     if isinstance(form, NumberFormat):
         is_unread = ~np.isfinite(parse_text.read_numbers(text, form))
     else:
         is_unread = np.isnat(parse_text.read_times(text, form))
-    unread = text.filter(is_unread).to_pylist()
-    # `category_counts` omits numbers if there are many distinct ones. So if it covers fewer rows
+    unread = text.filter(is_unread)
+    # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
     # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
-    n_distinct = len(names) if column.category_counts.total() >= n_read else _FEW_TEXTS + len(names)
+    n_distinct = len(text) if categories.n_counted >= n_read else _FEW_TEXTS + len(text)
     if n_read < NEARLY_ALL * n_given and len(unread) > (1.0 - NEARLY_ALL) * n_distinct:
         return None
-    example = max(unread, key=column.category_counts.__getitem__, default="")
-    n_values = 0 if column.n_uncounted else len(unread)
+    counts = categories.counts[is_given][is_unread]
+    example = compute.min(unread.filter(counts == counts.max(initial=0))).as_py() or ""
+    n_values = 0 if categories.n_uncounted else len(unread)
     return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
 
 
@@ -358,12 +365,16 @@ def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions
 
 def _count_numbers(column: ColumnSummary, n_numbers: int, form: NumberFormat) -> dict[float, int]:
     """Count the rows per distinct number; the result is empty if there are too many numbers."""
-    counts: dict[float, int] = {}
-    if len(column.category_counts) <= _FEW_TEXTS and column.category_counts.total() >= n_numbers:
-        numbers = read_floats([*column.category_counts], form).tolist()
-        for number, n in zip(numbers, column.category_counts.values(), strict=True):
-            if math.isfinite(number):
-                counts[number] = counts.get(number, 0) + n
+    names = column.name_counts
+    is_complete = names.n_counted + sum(column.number_counts.values()) >= n_numbers
+    if not is_complete or len(names) + len(column.number_counts) > _FEW_TEXTS:
+        return {}
+    counts = Counter[float]()
+    for number, n in column.number_counts.items():
+        counts[float(category_name(number))] += n
+    for number, n in zip(read_floats(names.names.to_pylist(), form), names.counts, strict=True):
+        if math.isfinite(number):
+            counts[float(number)] += int(n)
     return counts if len(counts) <= _FEW_NUMBERS else {}
 
 
@@ -379,7 +390,10 @@ def _skewness(sample: NDArray[np.float64]) -> float:
     """Return the skewness of a sample; 0 if all values are the same."""
     with np.errstate(over="ignore"):
         spread = sample.std() if len(sample) else 0.0
-    return float(np.mean(((sample - sample.mean()) / spread) ** 3)) if spread else 0.0
+    if not spread:
+        return 0.0
+    scores = (sample - sample.mean()) / spread
+    return float(np.mean(scores * scores * scores))  # `** 3` takes 30 times as long.
 
 
 def _rank(category: str) -> tuple[bool, float, str]:
@@ -393,37 +407,49 @@ def _choose_categories(
 ) -> EncoderChoice:
     n_missing = column.n_missing
     n_known = n_rows - n_missing
-    counts = column.category_counts
-    if len(counts) == 1 and not n_missing and not column.n_uncounted:
-        return EncoderChoice(name, None, f"always {next(iter(counts))!r}")
-    ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+    counts = column.categories
+    common = counts.most_common(options.max_categories)
+    example = next(iter(common), "")
+    if counts.n_distinct == 1 and not n_missing:
+        return EncoderChoice(name, None, f"always {example!r}")
     # Values that are literally "other" or "missing" get no category of their own. They share the
     # categories of those names that the encoder uses for rare and for missing values.
     kept = [
         each
-        for each, n in ordered[: options.max_categories]
+        for each, n in common.items()
         if n >= options.min_frequency and each not in (OTHER, MISSING)
     ]
-    n_other = n_known - sum(counts[each] for each in kept)
-    # To detect free text, we average the number of words over the rare values only. Frequent
-    # values, such as "none", tend to be short even in a column of free text.
-    n_rare = n_other - column.n_uncounted
-    n_rare_words = column.n_words - sum(counts[each] * len(each.split()) for each in kept)
-    has_words = n_rare_words >= _FREE_TEXT_WORDS * max(n_rare, 1)
-    are_distinct = len(counts) - len(kept) >= 0.8 * n_rare
+    n_other = n_known - sum(common[each] for each in kept)
+    has_words = _count_rare_words(counts, kept) >= _FREE_TEXT_WORDS
+    are_distinct = counts.n_distinct - len(kept) >= 0.8 * n_other
     has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT_FRACTION * n_known
     if options.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
         return EncoderChoice(
             name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
         )
     if n_known - n_other < _MIN_COVERAGE * n_known:
-        id_reason = f"an id: nearly every row has its own value, such as {ordered[0][0]!r}"
+        id_reason = f"an id: nearly every row has its own value, such as {example!r}"
         text_reason = "free text; text='hash' turns its words into features"
         return EncoderChoice(name, None, text_reason if has_words else id_reason)
     encoder = encoders.CategoryEncoder(name, sorted(kept, key=_rank), n_other > 0, n_missing > 0)
     reason = f"{len(kept):,} categories"
     if n_other:
-        reason += f"; {len(counts) - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
+        reason += (
+            f"; {counts.n_distinct - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
+        )
     unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
     unread = f"{unread}; text='hash' turns them into features" if has_free_text else ""
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+
+
+def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:
+    """Estimate the mean number of words in the rows whose value is not ``frequent``.
+
+    Frequent values, such as "none", tend to be short even in a column of free text.
+    """
+    if len(frequent) == len(counts):
+        return 0.0
+    # The categories are in the order of their hashes, so the first ones are a random sample.
+    rare = np.delete(np.arange(len(counts)), counts.locate(frequent))[:_SAMPLED_NAMES]
+    n_words = [len(name.split()) for name in counts.names.take(rare).to_pylist()]
+    return float(np.average(n_words, weights=counts.counts[rare]))

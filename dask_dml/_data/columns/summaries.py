@@ -1,65 +1,65 @@
-"""Summary statistics of a table's columns, computed per partition and merged in order.
+"""Summary statistics of a table's columns, which are merged in order and have a bounded size.
 
-Counts are exact, and so are the means and ranges of numeric and datetime columns. Quantiles, and
-the statistics of numbers and datetimes stored as text, are estimated from a random sample of the
-rows. For a small table, the sample contains every row.
+The means and ranges of numeric and datetime columns are exact. So are the counts of categories,
+unless they outgrow their budget. Quantiles, and the statistics of numbers and datetimes stored as
+text, are estimated from a random sample of the rows. For a small table, the sample contains every
+row. The module `summarise` computes the summaries.
 """
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import Any
+from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
-from dask.delayed import delayed
+import pyarrow as pa
 from dask.sizeof import sizeof
 from numpy.typing import NDArray
 
-from dask_dml._data.columns import parse_text, target_sums
-from dask_dml._data.columns.dates import as_days, time_parts
+from dask_dml._data.columns import parse_text
+from dask_dml._data.columns.category_counts import CategoryCounts, compute_fair_share
+from dask_dml._data.columns.dates import Times, as_days, time_parts
+from dask_dml._data.columns.number_summary import NumberSummary
 from dask_dml._data.columns.parse_text import ISO, NumberFormat, TextSummary
-from dask_dml._data.compute import run_sum
-from dask_dml._data.conversion import pair_partitions
-from dask_dml._data.dask_frames import is_dask_frame
-from dask_dml._data.dtypes import (
-    ANY_FORM,
-    CATEGORY,
-    TIME,
-    as_text,
-    category_name,
-    factorise,
-    join_types,
-    kind_of,
-    plain_column,
-    read_floats,
-    read_times,
-    type_of,
-)
-from dask_dml._matrix.sampling import choose_rows, rank_rows
+from dask_dml._data.columns.target_sums import MAX_TARGET_CLASSES, N_GROUPS
+from dask_dml._data.dtypes import ANY_FORM, category_name, join_types, read_floats, read_times
+from dask_dml._matrix.sampling import choose_rows
 from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
-from dask_dml.errors import DataError
 
 # Quantiles are estimated from a random sample of about `_SAMPLE_VALUES` cells (16 MB), which has
 # between `_MIN_SAMPLE_ROWS` and `_MAX_SAMPLE_ROWS` rows. With 99 % probability, the rank error of a
 # quantile is below 2 % for the smallest sample, and below 0.5 % for the largest.
 _SAMPLE_VALUES = 2**21
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
-# At most this many categories are counted per column. Models use at most a few thousand.
+# At most this many categories are counted in a column whose value counts were requested.
 MAX_COUNTED_CATEGORIES = 50_000
-# Before all distinct values of a numeric column are counted, a subsample of about this many rows is
-# checked. The full count is skipped if the subsample already has too many distinct values.
-_PROBE_ROWS = 1000
-# A numeric column with at most this many distinct values also gets value counts, because its
-# numbers may be category codes.
-_MAX_COUNTED_NUMBERS = 100
+# The categories of all other columns share this much memory, with their names and target sums.
+CATEGORY_BUDGET_BYTES = 48_000_000
 _NO_ROWS = ColumnStatistics()
-# The dtype for the strings in the random sample. An object array would take four times the memory.
-_TEXT = np.dtypes.StringDType(na_object=None)
+_NO_CATEGORIES = CategoryCounts()
+
+
+@dataclass(frozen=True)
+class SummaryOptions:
+    """What a summary is to contain.
+
+    - ``counted``: columns that get value counts even if they have many distinct numbers or times.
+    - ``min_categories``: how many categories a column keeps even if they exceed their budget.
+    - ``n_groups``: into how many groups the rows are split for the target sums. It divides
+      `N_GROUPS`, and fewer groups take less memory.
+    - ``max_classes``: see `TargetSums`.
+    - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
+    """
+
+    counted: Collection[str] = ()
+    min_categories: int = 2_000
+    n_groups: int = N_GROUPS
+    max_classes: int = MAX_TARGET_CLASSES
+    samples_rows: bool = False
 
 
 @dataclass(frozen=True)
@@ -87,78 +87,134 @@ class Calendar:
         return Calendar(self.days + other.days, parts)
 
 
-@dataclass
-class ColumnSummary:
-    """Summary statistics of one column. ``a + b`` summarises the rows of both.
+class SampledCells(NamedTuple):
+    """A column's values in some rows of the sample, and the positions of these rows in it."""
 
-    - ``type``: a type name from `type_of`, such as "float", or "" if all values are missing.
-    - ``n_infinite``: the number of infinite values, which ``n_missing`` does not include.
-    - ``numbers``, ``times``: statistics of the finite numbers and of the datetimes.
-    - ``is_id_like``: whether values are unique within each partition and, if numeric, integers.
-    - ``text``: counts of the formats of text values, used to detect numbers and dates in text.
-    - ``category_counts``: rows per category; empty for a numeric column with many distinct values.
-    - ``n_uncounted``: the number of rows whose category was too rare for ``category_counts``.
-    - ``n_words``: the total number of words in the rows that ``category_counts`` covers.
-    - ``target``: target statistics per category, or None; see `target_sums`.
-    """
+    rows: NDArray[np.intp]
+    values: pa.Array
 
-    type: str = ""
-    n_missing: int = 0
-    n_infinite: int = 0
-    numbers: ColumnStatistics = _NO_ROWS
-    times: Calendar = field(default_factory=Calendar)
-    is_id_like: bool = True
-    text: TextSummary = field(default_factory=TextSummary)
-    zone: str | None = None
-    category_counts: Counter[str] = field(default_factory=Counter)
-    n_uncounted: int = 0
-    n_words: int = 0
-    target: pd.DataFrame | None = None
-
-    def __add__(self, other: ColumnSummary) -> ColumnSummary:
-        counts = self.category_counts + other.category_counts
-        n_counted = counts.total()
-        if len(counts) > MAX_COUNTED_CATEGORIES:
-            counts = Counter(dict(counts.most_common(MAX_COUNTED_CATEGORIES)))
-        target = None
-        if self.target is not None and other.target is not None:
-            target = target_sums.add_sums([self.target, other.target], counts)
-        return ColumnSummary(
-            join_types(self.type, other.type),
-            self.n_missing + other.n_missing,
-            self.n_infinite + other.n_infinite,
-            self.numbers + other.numbers,
-            self.times + other.times,
-            self.is_id_like and other.is_id_like,
-            self.text + other.text,
-            self.zone or other.zone,
-            counts,
-            self.n_uncounted + other.n_uncounted + n_counted - counts.total(),
-            self.n_words + other.n_words,
-            target,
+    def merge(self, other: SampledCells, moves: _Moves) -> SampledCells:
+        """Join the cells of two samples, without the rows that leave the joined sample."""
+        if not len(self.rows) + len(other.rows):
+            return self
+        rows = np.concatenate([moves.first[self.rows], moves.second[other.rows]])
+        stays = rows >= 0
+        return SampledCells(
+            rows[stays], pa.concat_arrays([self.values, other.values]).filter(stays)
         )
 
 
-@dataclass
+class _Moves(NamedTuple):
+    """For each row of two samples, its position in the joined sample, or -1."""
+
+    first: NDArray[np.intp]
+    second: NDArray[np.intp]
+
+
+_NO_TEXT = SampledCells(np.empty(0, np.intp), pa.array([], pa.large_string()))
+_NO_TIMES = SampledCells(np.empty(0, np.intp), pa.array([], pa.timestamp("us")))
+
+
+@dataclass(frozen=True, eq=False)
+class NonNumericSummary:
+    """The categories, text and times of one column; see `ColumnSummary`.
+
+    ``sampled_text`` holds only such text as may be a number or a time.
+    """
+
+    categories: CategoryCounts = _NO_CATEGORIES
+    is_categorical: bool = False
+    text: TextSummary = field(default_factory=TextSummary)
+    sampled_text: SampledCells = _NO_TEXT
+    times: Calendar = field(default_factory=Calendar)
+    sampled_times: SampledCells = _NO_TIMES
+    zone: str | None = None
+
+    @property
+    def nbytes(self) -> int:
+        parts = (self.categories, self.text, *self.sampled_text, *self.sampled_times)
+        return sum(part.nbytes for part in parts)
+
+    def merge(self, other: NonNumericSummary, moves: _Moves) -> NonNumericSummary:
+        """Summarise the rows of both."""
+        return NonNumericSummary(
+            categories=self.categories + other.categories,
+            is_categorical=self.is_categorical or other.is_categorical,
+            text=self.text + other.text,
+            sampled_text=self.sampled_text.merge(other.sampled_text, moves),
+            times=self.times + other.times if other.times.parts else self.times,
+            sampled_times=self.sampled_times.merge(other.sampled_times, moves),
+            zone=self.zone or other.zone,
+        )
+
+
+_ONLY_NUMBERS = NonNumericSummary()
+
+
+@dataclass(frozen=True, eq=False)
+class ColumnSummary:
+    """All that a `TableSummary` knows of one column, whose type may differ between partitions.
+
+    - ``type``: a type name from `type_of`, such as "float", or "" if all values are missing.
+    - ``numbers``, ``times``: statistics of the finite numbers and of the datetimes.
+    - ``is_id_like``: whether no value is known to repeat, and all numbers are integers.
+    - ``is_categorical``: whether the column has a categorical dtype.
+    - ``text``: counts of the formats of text values, used to detect numbers and dates in text.
+    - ``name_counts``: rows per text value, or per value of any type if the column was ``counted``.
+    - ``number_counts``: rows per number that is not in ``name_counts``; empty if there are many.
+    """
+
+    type: str
+    n_missing: int
+    numbers: ColumnStatistics
+    times: Calendar
+    zone: str | None
+    is_id_like: bool
+    is_categorical: bool
+    text: TextSummary
+    name_counts: CategoryCounts
+    number_counts: Mapping[float, int]
+
+    @property
+    def n_infinite(self) -> int:
+        """Number of infinite values, which ``n_missing`` does not include."""
+        return int(self.numbers.infinite)
+
+    @cached_property
+    def categories(self) -> CategoryCounts:
+        """The counts of the names and of the numbers together."""
+        if not self.number_counts:
+            return self.name_counts
+        named = Counter[str]()
+        for number, n_rows in self.number_counts.items():
+            named[category_name(number)] += n_rows
+        return self.name_counts + CategoryCounts.of_mapping(named)
+
+
+@dataclass(frozen=True, eq=False)
 class TableSummary:
     """Column summaries and a random sample of a table. ``a + b`` summarises the rows of both.
 
     - ``partitions``: the length of each partition.
     - ``complete``: for each partition, the number of rows that have no missing value.
+    - ``names``, ``types``, ``n_missing``: one entry for each column.
+    - ``numeric``, ``non_numeric``: the statistics, which `columns` presents column by column.
     - ``ranks``: the random sort key of each sampled row. Every row of the table gets such a key,
       and the rows with the smallest keys form the sample.
-    - ``sample``: each column's values in the sampled rows, as floats, datetimes or strings (None if
-      missing). For a column of categorical dtype, the entry is all NaN.
-    - ``sampled_rows``: the sampled rows in their original dtypes, with the target values as the
-      index. It is None if there is no target, or if value counts were requested.
+    - ``sampled_rows``: if requested, the sampled rows in their original dtypes, with the target
+      values as the index.
     """
 
+    options: SummaryOptions
     partitions: tuple[int, ...]
     complete: tuple[int, ...]
-    columns: dict[str, ColumnSummary]
+    names: tuple[str, ...]
+    types: NDArray[np.object_]
+    n_missing: NDArray[np.int64]
+    numeric: NumberSummary
+    non_numeric: Mapping[str, NonNumericSummary]
     ranks: NDArray[np.uint64]
-    sample: dict[str, NDArray[Any]]
-    sampled_rows: pd.DataFrame | None = None
+    sampled_rows: pd.DataFrame | None
 
     @property
     def n_rows(self) -> int:
@@ -166,30 +222,81 @@ class TableSummary:
         return sum(self.partitions)
 
     def __sizeof__(self) -> int:
-        """Estimate the memory, by which Dask decides what to spill and how much to fetch."""
-        tables = [(column.category_counts, column.target) for column in self.columns.values()]
-        parts = (self.ranks, self.sampled_rows, *self.sample.values(), *tables)
-        return sum(map(sizeof, parts))
+        """Return the memory, by which Dask decides what to spill and how much to fetch."""
+        parts = (self.types, self.n_missing, self.ranks, self.numeric, *self.non_numeric.values())
+        return int(sum(part.nbytes for part in parts) + sizeof((self.names, self.sampled_rows)))
 
     def __add__(self, other: TableSummary) -> TableSummary:
         ranks = np.concatenate([self.ranks, other.ranks])
-        kept = _draw_rows(ranks, len(self.columns))
+        kept = draw_rows(ranks, len(self.names))
+        positions = np.full(len(ranks), -1)
+        positions[kept] = np.arange(len(kept))
+        moves = _Moves(*np.split(positions, [len(self.ranks)]))
+        non_numeric = {
+            name: self._get_non_numeric(name).merge(other._get_non_numeric(name), moves)
+            for name in {**self.non_numeric, **other.non_numeric}
+        }
+        evict_rare_categories(non_numeric, self.options)
+        types = self.types.copy()
+        for j in np.flatnonzero(types != other.types):
+            types[j] = join_types(types[j], other.types[j])
         sampled_rows = None
         if self.sampled_rows is not None and other.sampled_rows is not None:
             sampled_rows = pd.concat([self.sampled_rows, other.sampled_rows]).iloc[kept]
-        return TableSummary(
-            self.partitions + other.partitions,
-            self.complete + other.complete,
-            {name: column + other.columns[name] for name, column in self.columns.items()},
-            ranks[kept],
-            {name: _join(rows, other.sample[name])[kept] for name, rows in self.sample.items()},
-            sampled_rows,
+        return replace(
+            self,
+            partitions=self.partitions + other.partitions,
+            complete=self.complete + other.complete,
+            types=types,
+            n_missing=self.n_missing + other.n_missing,
+            numeric=self.numeric.merge(other.numeric, kept),
+            non_numeric=non_numeric,
+            ranks=ranks[kept],
+            sampled_rows=sampled_rows,
         )
+
+    def _get_non_numeric(self, name: str) -> NonNumericSummary:
+        return self.non_numeric.get(name, _ONLY_NUMBERS)
+
+    @cached_property
+    def _numeric_indices(self) -> dict[str, int]:
+        return {self.names[j]: index for index, j in enumerate(self.numeric.columns.tolist())}
+
+    @cached_property
+    def columns(self) -> dict[str, ColumnSummary]:
+        """The summary of each column, by name."""
+        statistics = self.numeric.statistics.split()
+        columns = {}
+        for j, name in enumerate(self.names):
+            own = self._get_non_numeric(name)
+            index = self._numeric_indices.get(name)
+            has_unique_numbers = index is None or bool(self.numeric.is_id_like[index])
+            number_counts = {}
+            if index is not None and name not in self.options.counted:
+                number_counts = self.numeric.get_counts(index)
+            columns[name] = ColumnSummary(
+                type=self.types[j],
+                n_missing=int(self.n_missing[j]),
+                numbers=_NO_ROWS if index is None else statistics[index],
+                times=own.times,
+                zone=own.zone,
+                is_id_like=has_unique_numbers and own.categories.n_counted == len(own.categories),
+                is_categorical=own.is_categorical,
+                text=own.text,
+                name_counts=own.categories,
+                number_counts=number_counts,
+            )
+        return columns
 
     def sampled(self, name: str, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
         """Return a column's sampled values as numbers, with NaN for non-numeric values."""
-        values = self.sample[name]
-        return values if values.dtype.kind == "f" else read_floats(_as_series(values), form)
+        numbers = np.full(len(self.ranks), np.nan)
+        if name in self._numeric_indices:
+            numbers[:] = self.numeric.sample[self._numeric_indices[name]]
+        rows, text = self._get_non_numeric(name).sampled_text
+        if len(rows):
+            numbers[rows] = read_floats(text.to_pandas(), form)
+        return numbers
 
     def numbers(self, name: str, form: NumberFormat) -> ColumnStatistics:
         """Return a column's numeric statistics, including numbers stored as text in ``form``."""
@@ -210,194 +317,46 @@ class TableSummary:
         # The random sample may lack the earliest and the latest time, so we add them. Otherwise
         # some training rows would later be treated as outside the training data's date range.
         ends = [text for each in (form, ISO) for _, text in column.text.ends.get(each, ())]
-        values = _join(self.sample[name], np.array(ends, _TEXT))
-        times = read_times(_as_series(values), column.zone, form)
-        sampled = Calendar.of_times(times[: len(self.ranks)])
-        whole = Calendar.of_times(times) + column.times
+        sampled = Calendar.of_times(self._read_sampled_times(name, form))
+        extremes = Calendar.of_times(read_times(pd.Series(ends), column.zone, form))
+        whole = sampled + extremes + column.times
         days = sampled.days.with_weight(column.times.days.n_finite + n_in_text)
         days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
         return Calendar(days, whole.parts)
 
     def sampled_days(self, name: str, form: str) -> NDArray[np.float64]:
         """Return a column's sampled values as days since 1970, with NaN for non-datetimes."""
-        return as_days(read_times(_as_series(self.sample[name]), self.columns[name].zone, form))
+        return as_days(self._read_sampled_times(name, form))
+
+    def _read_sampled_times(self, name: str, form: str) -> Times:
+        own = self._get_non_numeric(name)
+        times: Times = np.full(len(self.ranks), "NaT", "M8[us]")
+        times[own.sampled_times.rows] = own.sampled_times.values.to_numpy(zero_copy_only=False)
+        rows, text = own.sampled_text
+        if len(rows):
+            times[rows] = read_times(text.to_pandas(), own.zone, form)
+        return times
 
 
-def _as_series(sample: NDArray[Any]) -> pd.Series[Any]:
-    return pd.Series(sample.astype(object) if sample.dtype == _TEXT else sample)
+def evict_rare_categories(columns: dict[str, NonNumericSummary], options: SummaryOptions) -> None:
+    """Cut the category counts of a table down to their limits, in place."""
+    sizes = {
+        name: column.categories.nbytes
+        for name, column in columns.items()
+        if name not in options.counted
+    }
+    share_bytes = compute_fair_share(sizes.values(), CATEGORY_BUDGET_BYTES)
+    for name, column in columns.items():
+        if name in options.counted:
+            n_kept = MAX_COUNTED_CATEGORIES
+        elif sizes[name] > share_bytes:
+            n_kept = max(column.categories.count_fitting(share_bytes), options.min_categories)
+        else:
+            continue
+        columns[name] = replace(column, categories=column.categories.keep_frequent(n_kept))
 
 
-def _join(first: NDArray[Any], second: NDArray[Any]) -> NDArray[Any]:
-    """Concatenate two samples of a column, as an object array if their dtypes differ.
-
-    The dtypes differ if the column is text in one partition but not in the other.
-    """
-    if first.dtype != second.dtype:
-        first, second = first.astype(object), second.astype(object)
-    return np.concatenate([first, second])
-
-
-def _draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
+def draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
     """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
     n_sampled = min(max(_SAMPLE_VALUES // max(n_columns, 1), _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
     return choose_rows(ranks, n_sampled)
-
-
-def summarise_table(
-    table: Any, counted: Collection[str] = (), is_local: bool = False, y: Any = None
-) -> TableSummary:
-    """Summarise a pandas DataFrame, or a Dask DataFrame partition by partition.
-
-    See `summarise_frame` for ``counted`` and ``y``. If ``is_local`` is set, the partitions are
-    computed by threads in this process.
-    """
-    if not is_dask_frame(table):
-        return summarise_frame(table, counted=counted, y=y)
-    summarise = partial(summarise_frame, counted=counted, columns=list(table.columns))
-    summary: TableSummary = sum_partitions(summarise, table, y, is_local)
-    return summary
-
-
-def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
-    """Call ``summarise(partition, index, y=...)`` on every partition, and add up the results."""
-    task = delayed(_summarise_partition, pure=False)
-    pairs = enumerate(pair_partitions(frame, y))
-    return run_sum([task(summarise, part, i, y_part) for i, (part, y_part) in pairs], is_local)
-
-
-def _summarise_partition(summarise: Any, part: Any, number: int, y: Any) -> Any:
-    return summarise(part, number, y=y)
-
-
-def release_unused_memory() -> None:
-    """Release the memory that PyArrow's pool retains after reading earlier Parquet partitions.
-
-    Otherwise Dask pauses or kills workers that have little memory.
-    """
-    pyarrow: Any = sys.modules.get("pyarrow")
-    if pyarrow is not None:
-        pyarrow.default_memory_pool().release_unused()
-
-
-def summarise_frame(
-    frame: pd.DataFrame,
-    partition: int = 0,
-    counted: Collection[str] = (),
-    columns: Sequence[Any] | None = None,
-    y: NDArray[Any] | None = None,
-    groups: NDArray[np.int64] | None = None,
-) -> TableSummary:
-    """Summarise ``frame``, which is partition number ``partition`` of a table.
-
-    - ``counted``: columns that get value counts even if they have many distinct numbers or times.
-    - ``columns``: the columns to summarise, in order. The default is all columns.
-    - ``y``: the target. If ``counted`` is empty, the result's ``sampled_rows`` are indexed by it.
-    - ``groups``: the random group of each row, from which folds for cross fitting are built. If
-      both ``groups`` and ``y`` are given, each column in ``counted`` gets target statistics per
-      category and group.
-    """
-    release_unused_memory()
-    if absent := [name for name in columns or () if name not in frame.columns]:
-        raise DataError(f"partition {partition} lacks the columns {', '.join(map(repr, absent))}")
-    frame = frame if columns is None else frame[columns]
-    ranks = rank_rows(_number_rows(frame.index, partition))
-    rows = _draw_rows(ranks, frame.shape[1])
-    target = None if y is None or groups is None else target_sums.describe_target(y, groups)
-    sampled_rows = None if y is None or counted else frame.iloc[rows].set_axis(y[rows])
-    is_complete = np.ones(len(frame), bool)
-    summaries, sample = {}, {}
-    for j, name in enumerate(map(str, frame.columns)):
-        column = plain_column(frame.iloc[:, j])
-        is_complete &= column.notna().to_numpy()
-        summaries[name], sample[name] = _summarise_column(column, rows, name in counted)
-        if target is not None and name in counted:
-            summaries[name].target = target_sums.sum_by_category(
-                column, target, summaries[name].category_counts
-            )
-    n_complete = int(is_complete.sum())
-    return TableSummary((len(frame),), (n_complete,), summaries, ranks[rows], sample, sampled_rows)
-
-
-def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
-    """Drop the rows that have a missing value, by the same rule as `TableSummary.complete`."""
-    columns = [plain_column(part[name]) for name in part.columns]
-    return part[np.all([column.notna() for column in columns], axis=0)]
-
-
-def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
-    """Assign an id to each row of a partition, matching its position in the table if possible.
-
-    The ids are the index values, provided that they are increasing integers and do not restart at
-    0 in a later partition. Otherwise the ids come from a range that is reserved for this partition.
-    """
-    if index.dtype.kind in "iu" and index.is_monotonic_increasing and index.is_unique:
-        numbers: NDArray[np.int64] = index.to_numpy(np.int64)
-        if partition == 0 or (numbers[:1] > 0).all():
-            return numbers
-    return (partition << 40) + np.arange(len(index))
-
-
-def _summarise_column(
-    column: pd.Series[Any], rows: NDArray[np.intp], is_counted: bool
-) -> tuple[ColumnSummary, NDArray[Any]]:
-    """Return the summary of a column and its values in the sampled ``rows``."""
-    summary = ColumnSummary(n_missing=int(column.isna().sum()))
-    if summary.n_missing == len(column):
-        return summary, np.full(len(rows), np.nan)
-    summary.type, kind = type_of(column), kind_of(column)
-    if kind == CATEGORY or is_counted:
-        categories, counts = _count_categories(summary, column)
-    if kind == CATEGORY:
-        if isinstance(column.dtype, pd.CategoricalDtype):
-            return summary, np.full(len(rows), np.nan)
-        summary.text = parse_text.summarise_text(categories, counts)
-        summary.is_id_like = bool(counts.max() == 1)
-        from pyarrow import compute
-
-        text = as_text(column.iloc[rows])
-        # Text longer than `MAX_TEXT_BYTES` is never parsed, so we truncate it to save memory. The
-        # one extra character ensures that a truncated value is still recognised as too long.
-        sample = compute.utf8_slice_codeunits(text, 0, parse_text.MAX_TEXT_BYTES + 1)
-        return summary, sample.to_numpy(zero_copy_only=False).astype(_TEXT)
-    if kind == TIME:
-        zone = getattr(column.dtype, "tz", None)
-        if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
-            zone = "UTC"
-        summary.zone = None if zone is None else str(zone)
-        times = read_times(column, summary.zone)
-        summary.times = Calendar.of_times(times)
-        return summary, times[rows]
-    numbers = read_floats(column)
-    known = numbers[np.isfinite(numbers)]
-    summary.n_infinite = int(np.isinf(numbers).sum())
-    summary.numbers = value_statistics(known)
-    # Counting distinct values is slower than computing the mean and variance, so we first check on
-    # a small subsample whether the column has few enough of them.
-    few = known[:: max(len(known) // _PROBE_ROWS, 1)]
-    n_distinct = len(np.unique(few))
-    if not summary.category_counts and n_distinct <= _MAX_COUNTED_NUMBERS:
-        distinct = pd.Series(known).value_counts()
-        if len(distinct) <= _MAX_COUNTED_NUMBERS:
-            summary.category_counts = Counter(
-                {category_name(x): n for x, n in distinct.to_dict().items()}
-            )
-    is_id_like = n_distinct == len(few) and np.all(known == np.rint(known))
-    summary.is_id_like = bool(is_id_like) and pd.Series(known).is_unique
-    return summary, numbers[rows]
-
-
-def _count_categories(
-    summary: ColumnSummary, column: pd.Series[Any]
-) -> tuple[Any, NDArray[np.int64]]:
-    """Record a column's category counts in ``summary``; return all categories and their counts."""
-    codes, categories = factorise(column)
-    text = as_text(categories)
-    counts = np.bincount(codes[codes >= 0], minlength=len(text))
-    kept = np.flatnonzero(counts)  # skip unused categories
-    if len(kept) > MAX_COUNTED_CATEGORIES:
-        kept = np.sort(np.argsort(-counts, kind="stable")[:MAX_COUNTED_CATEGORIES])
-    for name, count in zip(text.take(kept).to_pylist(), counts[kept].tolist(), strict=True):
-        summary.category_counts[name] += count  # 1 and "1" have the same name, so counts add up
-    summary.n_uncounted = int(counts.sum()) - summary.category_counts.total()
-    summary.n_words = sum(n * len(name.split()) for name, n in summary.category_counts.items())
-    return text, counts

@@ -20,8 +20,11 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._data.columns import target_sums
-from dask_dml._data.columns.summaries import TableSummary, summarise_frame
+from dask_dml._data.columns import summaries, target_sums
+from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
+from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
+from dask_dml._data.columns.target_sums import TargetSums
+from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
 from dask_dml._data.dtypes import cast_categories
 from dask_dml._matrix.statistics import ColumnStatistics, Moments
@@ -59,9 +62,8 @@ class SurrogateSample(pd.DataFrame):
     - ``is_counted``: for each column, whether all its distinct values are listed.
     - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
       values is represented by its most frequent ones.
-    - ``targets``: each column's target statistics per category, if there is a target. The ``level``
-      column of these statistics holds a category's position in the list of representative values,
-      or -1 for a category that is not listed.
+    - ``targets``: each column's target sums, if there is a target. They have a set for each
+      representative value, and a last one for the categories that are not listed.
     """
 
     _metadata = [  # noqa: RUF012 (pandas defines this attribute)
@@ -73,7 +75,7 @@ class SurrogateSample(pd.DataFrame):
     counts: pd.DataFrame
     is_counted: pd.Series[bool]
     was_counted: bool
-    targets: dict[Any, Any]
+    targets: dict[Any, TargetSums]
 
     @property
     def _constructor(self) -> Any:
@@ -136,11 +138,9 @@ class SurrogateSample(pd.DataFrame):
             for name, column in zip(source.columns, columns, strict=True)
         )
         surrogate.targets = {
-            name: target_sums.index_categories(
-                stats.target, stats.category_counts, len(column.values)
-            )
+            name: _align_target(own.categories.target, len(column.values), len(surrogate.counts))
             for name, column in zip(source.columns, columns, strict=True)
-            if (stats := summary.columns[str(name)]).target is not None
+            if (own := summary.non_numeric.get(str(name))) and own.categories.target is not None
         }
         return surrogate
 
@@ -248,31 +248,40 @@ def _summarise(
     part: Any,
     number: int,
     y: Any,
-) -> TableSummary:
-    groups = None if y is None else target_sums.group_rows(part, y, number)
+) -> PartialSummary:
+    groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
     rows = part if converter is unchanged else as_frame(part, converter, columns)
-    return summarise_frame(
-        rows, number, {*map(str, columns)} if counts else (), [*columns], y, groups
+    options = SummaryOptions(counted={*map(str, columns)} if counts else ())
+    target = y if counts else None
+    return summarise_partition(
+        rows, number, options=options, columns=columns, y=target, groups=groups
     )
+
+
+def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:
+    """Arrange `CategoryCounts.target` like a column's values, of which a missing one is last."""
+    n_categories = target.matrix.shape[0] - 2
+    return target.pool(np.append(np.arange(n_categories), [n_padded, n_values - 1]), n_padded + 1)
 
 
 def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> ColumnValues:
     """Build a compact stand-in for one column from the table's summary statistics."""
     column, sampled_rows = summary.columns[name], summary.sampled(name)
     n_known = summary.n_rows - column.n_missing
-    is_counted = column.category_counts.total() + column.n_infinite >= n_known
+    categories = column.categories.keep_frequent(summaries.MAX_COUNTED_CATEGORIES)
+    is_counted = categories.n_counted + column.n_infinite >= n_known
     values: NDArray[Any]
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
-    if is_numeric and not is_counted and not (was_counted and column.category_counts):
+    if is_numeric and not is_counted and not (was_counted and categories):
         values, counts = _match_moments(column.numbers)
-    elif column.times.days.n_finite and not column.category_counts:
+    elif column.times.days.n_finite and not categories:
         # A single date string stands in for a datetime column. That is enough to make scikit-learn
         # reject the column as non-numeric.
         values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
         counts = np.array([float(n_known)])
     else:
-        values = cast_categories([*column.category_counts], dtype)
-        counts = np.array([*column.category_counts.values()], np.float64)
+        values = cast_categories(categories.names, dtype)
+        counts = categories.counts.astype(np.float64)
     is_number = values.dtype.kind in "biuf"
     if column.n_infinite and is_number:
         values, counts = np.append(values, np.inf), np.append(counts, column.n_infinite)

@@ -1,127 +1,272 @@
-"""Target statistics per category of a column, from which `TargetEncoder` is fitted.
+"""Target statistics per category: the target encoding of `TargetEncoder` and `TableVectorizer`.
 
-The statistics, called "sums", are a DataFrame with one row per combination of three keys:
-
-- ``level``: the category, or NA for missing values of the column.
-- ``group``: a number below `N_GROUPS`, assigned to each sample at random for cross fitting.
-- ``label``: the class, or NA if the target is continuous.
-
-Each row holds the count ``n``, the ``mean`` and the ``scatter`` (sum of squared deviations) of the
-target.
+For cross fitting, each row is assigned at random to one of `N_GROUPS` groups, and the statistics
+are kept for each group. A fold is a union of groups, so one pass gives the encodings of all folds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import Any
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
+import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._data.conversion import refuse_missing
-from dask_dml._data.dtypes import as_text, factorise, plain_values
+from dask_dml._data.columns.category_keys import Keys, hash_names, scramble
+from dask_dml._data.dtypes import plain_column, plain_values, read_categories
+from dask_dml._matrix.operations import Csr
 from dask_dml._matrix.statistics import Moments
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
-# For cross fitting, each sample is assigned at random to one of this many groups. Each fold is then
-# a union of groups.
 N_GROUPS = 10
-# Name of the temporary column that holds each training sample's group for cross fitting.
-GROUP_COLUMN = "\0group"
 # A numeric target with more distinct values than this, or with non-integer values, is continuous.
 MAX_TARGET_CLASSES = 100
-# Placeholder for all categories that are too rare to be counted individually.
-_OTHERS = "\0"
-_KEYS = ["level", "group", "label"]
+_INDEX_BYTES = 4
+_ALL_GROUPS = np.ones(N_GROUPS, bool)
+# The limits of `estimate_smoothing`, and the value for which it weights the categories, in rows.
+_MIN_SMOOTHING = 0.1
+_MAX_SMOOTHING = 1_000.0
+_TYPICAL_SMOOTHING = 20.0
 
 
-def get_moments(sums: pd.DataFrame) -> Moments:
-    """Return the target's count, mean and sum of squared deviations for each row of ``sums``."""
-    return Moments(*(sums[name].to_numpy() for name in ("n", "mean", "scatter")))
+@dataclass(frozen=True, eq=False)
+class TargetSums:
+    """Sums of a target over several sets of rows, such as the categories of a column.
+
+    ``matrix[i, s * N_GROUPS + g]`` is statistic s of those rows of set i that are in group g.
+    For class labels, statistic s counts the rows of ``labels[s]``. For a continuous target,
+    ``labels`` is None and statistic s is the sum of ``(y - shift) ** s``, for s = 0, 1 and 2.
+    Numeric labels become a continuous target once there are more than ``max_classes``.
+    """
+
+    matrix: Csr
+    labels: NDArray[Any] | None
+    max_classes: int
+    shift: float = 0.0
+
+    @classmethod
+    def of_rows(cls, y: NDArray[Any], groups: NDArray[np.int64], max_classes: int) -> TargetSums:
+        """Make a set of each row. Rows whose target is missing or infinite count for nothing."""
+        is_known = np.isfinite(y) if y.dtype.kind == "f" else pd.notna(y)
+        y = y[is_known]
+        groups = groups[is_known]
+        starts = np.append(0, np.cumsum(is_known))
+        if _are_classes(pd.unique(y), max_classes):
+            codes, labels = pd.factorize(y, sort=True)
+            ones = np.ones(len(y), np.uint32)
+            matrix = _make_matrix(ones, codes * N_GROUPS + groups, starts, len(labels))
+            return cls(matrix, labels, max_classes)
+        shift = float(y.mean(dtype=np.float64))
+        columns = groups[:, None] + N_GROUPS * np.arange(3)
+        matrix = _make_matrix(_powers(y, shift).ravel(), columns.ravel(), 3 * starts, 3)
+        return cls(matrix, None, max_classes, shift)
+
+    @property
+    def nbytes(self) -> int:
+        return int(self.matrix.nnz * self._sum_nbytes + self.matrix.shape[0] * _INDEX_BYTES)
+
+    @property
+    def set_nbytes(self) -> NDArray[np.int64]:
+        """The part of `nbytes` that each set takes."""
+        return np.diff(self.matrix.indptr).astype(np.int64) * self._sum_nbytes + _INDEX_BYTES
+
+    @property
+    def _sum_nbytes(self) -> int:
+        return int(self.matrix.dtype.itemsize) + _INDEX_BYTES
+
+    def pool(self, destinations: NDArray[np.integer[Any]], n_sets: int) -> TargetSums:
+        """Merge the sets into ``n_sets`` new ones; set i goes into ``destinations[i]``."""
+        n_old = len(destinations)
+        ones = np.ones(n_old, self.matrix.dtype)
+        structure = destinations.astype(np.int32), np.arange(n_old + 1, dtype=np.int32)
+        membership = scipy.sparse.csc_array((ones, *structure), (n_sets, n_old))
+        return replace(self, matrix=membership.tocsr() @ self.matrix)
+
+    def take(self, sets: NDArray[np.intp]) -> TargetSums:
+        """Select some of the sets."""
+        return replace(self, matrix=self.matrix[sets])
+
+    def append(self, other: TargetSums) -> TargetSums:
+        """Return our sets followed by those of ``other``, which may have seen other labels."""
+        if self.labels is None or other.labels is None:
+            shift = self.shift if self.labels is None else other.shift
+            parts = [each._as_continuous(shift) for each in (self, other)]
+        else:
+            given = [each for each in (self.labels, other.labels) if len(each)] or [self.labels]
+            labels = pd.factorize(np.concatenate(given), sort=True)[1]
+            if _are_classes(labels, self.max_classes):
+                parts = [each._with_labels(labels) for each in (self, other)]
+            else:
+                parts = [each._as_continuous(float(labels.mean())) for each in (self, other)]
+        matrix = scipy.sparse.vstack([each.matrix for each in parts], format="csr")
+        return replace(parts[0], matrix=matrix)
+
+    def _with_labels(self, labels: NDArray[Any]) -> TargetSums:
+        assert self.labels is not None
+        if len(labels) == len(self.labels):
+            return self
+        positions = pd.Index(labels).get_indexer(pd.Index(self.labels))
+        old, groups = np.divmod(self.matrix.indices, N_GROUPS)
+        columns = positions[old] * N_GROUPS + groups
+        matrix = _make_matrix(self.matrix.data, columns, self.matrix.indptr, len(labels))
+        return replace(self, matrix=matrix, labels=labels)
+
+    def _as_continuous(self, shift: float) -> TargetSums:
+        if self.labels is not None:
+            conversion = _powers(self.labels, shift)
+        elif step := self.shift - shift:
+            conversion = np.array([[1.0, step, step * step], [0.0, 1.0, 2 * step], [0.0, 0.0, 1.0]])
+        else:
+            return self
+        matrix = self.matrix @ scipy.sparse.csr_array(np.kron(conversion, np.eye(N_GROUPS)))
+        return replace(self, matrix=matrix, labels=None, shift=shift)
+
+    def count_labels(self) -> NDArray[np.int64]:
+        """Return the number of rows of each label."""
+        by_group = np.bincount(self.matrix.indices, self.matrix.data, self.matrix.shape[1])
+        return np.asarray(by_group.reshape(-1, N_GROUPS).sum(axis=1), np.int64)
+
+    def compute_moments(self, label: object, groups: NDArray[np.bool_] = _ALL_GROUPS) -> Moments:
+        """Return each set's moments of ``y == label``, or of y itself if ``label`` is None.
+
+        ``groups`` is a mask of the groups whose rows count.
+        """
+        if self.labels is None:
+            shift = self.shift
+            conversion = np.eye(3)
+        else:
+            shift = float(self.labels.mean()) if label is None else 0.0
+            conversion = _powers(self.labels if label is None else self.labels == label, shift)
+        n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
+        means = sums / np.maximum(n_rows, 1.0)
+        return Moments(n_rows, means + shift, np.maximum(squares - sums * means, 0.0))
+
+
+def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
+    is_numeric = values.dtype.kind in "biuf"
+    return not is_numeric or (len(values) <= max_classes and not np.any(values % 1.0))
+
+
+def _powers(values: NDArray[Any], shift: float) -> Array:
+    with np.errstate(over="ignore"):
+        return np.vander(values.astype(np.float64) - shift, 3, increasing=True)
+
+
+def _make_matrix(
+    values: NDArray[Any], columns: NDArray[Any], starts: NDArray[Any], n_statistics: int
+) -> Csr:
+    shape = len(starts) - 1, n_statistics * N_GROUPS
+    return scipy.sparse.csr_array(
+        (values, columns.astype(np.int32), starts.astype(np.int32)), shape
+    )
+
+
+# -- encodings ------------------------------------------------------------------------------------
+
+
+def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Array, float]:
+    """Shrink each category's mean to the overall mean (Micci-Barreca, 2001), and return both.
+
+    ``smooth`` is the weight of the overall mean, in rows, or "auto" as in scikit-learn.
+    """
+    overall = _pool_all(moments)
+    n_rows = moments.weight
+    with np.errstate(invalid="ignore", divide="ignore"):
+        prior_weight = moments.variance / overall.variance if smooth == "auto" else smooth
+        weight = n_rows / (n_rows + prior_weight)
+        shrunk = weight * moments.mean + (1.0 - weight) * overall.mean
+    return np.where(np.isnan(shrunk), overall.mean, shrunk), overall.mean
+
+
+def estimate_smoothing(moments: Moments) -> float:
+    """Estimate the best ``smooth``: the variance within categories over that between them.
+
+    This is the credibility constant of Bühlmann (1967). The variance between categories is the
+    covariance of two rows of one category. scikit-learn's "auto" does not suit ids, since it
+    trusts a category completely if its few rows happen to agree.
+    """
+    overall = _pool_all(moments)
+    has_pairs = moments.weight > 1
+    if not (has_pairs.any() and 0.0 < overall.variance < np.inf):
+        return _MAX_SMOOTHING
+    n_rows = moments.weight[has_pairs]
+    n_pairs = n_rows * (n_rows - 1)
+    deviations = moments.mean[has_pairs] - overall.mean
+    covariances = deviations**2 - moments.scatter[has_pairs] / n_pairs
+    between = np.average(covariances, weights=n_pairs / (n_rows + _TYPICAL_SMOOTHING) ** 2)
+    if between <= 0.0:
+        return _MAX_SMOOTHING
+    return float(np.clip(overall.variance / between - 1.0, _MIN_SMOOTHING, _MAX_SMOOTHING))
+
+
+def _pool_all(moments: Moments) -> Moments:
+    n_rows = moments.weight.sum()
+    mean = float((moments.weight * moments.mean).sum() / max(n_rows, 1.0))
+    return Moments(n_rows, mean, moments.sum_of_squares(mean).sum())
+
+
+# -- folds ----------------------------------------------------------------------------------------
+
+
+def select_training_groups(fold: int | None, n_folds: int) -> NDArray[np.bool_]:
+    """Return a mask of the groups outside ``fold``, or of all groups if it is None."""
+    return np.asarray(np.arange(N_GROUPS) % n_folds != fold)
 
 
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     """Assign each row of partition ``number`` at random to one of `N_GROUPS` groups.
 
-    The groups are stratified by the target, and later combined into folds for cross fitting. The
-    assignment ignores the index, which may be correlated with the categories. It also ignores the
-    row order, which after a shuffle may differ each time the partition is computed.
+    The groups are stratified by the target. The assignment ignores the index, which may be
+    correlated with the categories. It also ignores the row order, which after a shuffle may differ
+    each time the partition is computed.
     """
-    labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
-    if len(labels) != len(part):
-        raise DataError(
-            f"partition {number} has inconsistent numbers of samples: X has {len(part)}, y has "
-            f"{len(labels)}; take both from one frame, or partition them alike"
-        )
-    # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
-    order = np.lexsort((pd.util.hash_pandas_object(part, index=False).to_numpy(), labels))
+    hashes = hash_rows((_hash_column(column) for _, column in part.items()), len(part))
+    return group_hashed_rows(hashes, plain_values(y, "y").ravel(), number)
+
+
+def _hash_column(column: pd.Series[Any]) -> Keys:
+    if column.dtype.kind in "biufmM":
+        return pd.util.hash_pandas_object(column, index=False).to_numpy(np.uint64)
+    codes, names = read_categories(plain_column(column))
+    return spread_keys(hash_names(names), codes)
+
+
+def spread_keys(keys: Keys, codes: NDArray[np.integer[Any]]) -> Keys:
+    """Return the key of each row's category, and 0 where the code is -1."""
+    return np.append(keys, np.uint64(0)).take(codes)
+
+
+def hash_rows(columns: Iterable[Keys], n_rows: int) -> Keys:
+    """Combine the hashes of a table's cells, given by column, into one for each row."""
+    hashes = np.zeros(n_rows, np.uint64)
+    for cells in columns:
+        hashes *= np.uint64(0x100000001B3)  # the prime of FNV
+        hashes += cells
+    return hashes
+
+
+def group_hashed_rows(hashes: Keys, y: NDArray[Any], number: int) -> NDArray[np.int64]:
+    """Do the work of `group_rows`, given the result of `hash_rows`."""
+    check_target_length(len(hashes), y, number)
+    labels = pd.factorize(y, sort=True)[0]
+    # Only identical rows tie, so ties do not matter.
+    order = np.argsort(hashes + scramble(labels.astype(np.uint64)), kind="stable")
     random = np.random.default_rng(number)
-    order = order[random.permutation(len(order))]
+    random.shuffle(order)
     order = order[np.argsort(labels[order], kind="stable")]
     groups = np.empty(len(order), np.int64)
     groups[order] = (np.arange(len(order)) + random.integers(N_GROUPS)) % N_GROUPS
     return groups
 
 
-def describe_target(y: NDArray[Any], groups: NDArray[np.int64]) -> pd.DataFrame:
-    """Return a table with one row of target statistics per sample, ready to be aggregated.
-
-    Each row has the sample's ``group`` and class ``label``, a count ``n`` of 1, a ``mean`` equal to
-    its target value, and a ``scatter`` (sum of squared deviations) of 0.
-    """
-    refuse_missing(y, "y")
-    is_number = y.dtype.kind in "biuf"
-    is_continuous = is_number and (np.any(y % 1.0) or len(pd.unique(y)) > MAX_TARGET_CLASSES)
-    columns = {
-        "group": groups,
-        "label": None if is_continuous else pd.Categorical(y),
-        "n": 1.0,
-        "mean": y.astype(np.float64) if is_number else np.nan,
-        "scatter": 0.0,
-    }
-    return pd.DataFrame(columns, range(len(y)))
-
-
-def sum_by_category(
-    column: pd.Series[Any], target: pd.DataFrame, counted: Collection[str]
-) -> pd.DataFrame:
-    """Aggregate per-sample target statistics (see `describe_target`) by a column's categories."""
-    codes, categories = factorise(column)
-    sums = _add_up(target.assign(level=codes))
-    names = pd.Series([*as_text(categories).to_pylist(), None], dtype="str")
-    sums["level"] = names.take(sums["level"].to_numpy()).array
-    return add_sums([sums.astype({"label": object})], counted)
-
-
-def add_sums(parts: Sequence[pd.DataFrame], counted: Collection[str]) -> pd.DataFrame:
-    """Merge the target statistics of several partitions.
-
-    All categories that are not in ``counted`` are combined into one placeholder category.
-    """
-    sums = pd.concat(parts, ignore_index=True)
-    is_other = sums["level"].notna() & ~sums["level"].isin([*counted])
-    sums["level"] = sums["level"].mask(is_other, _OTHERS)
-    is_number = sums["mean"].notna().all()
-    if is_number and (sums["label"].isna().any() or sums["label"].nunique() > MAX_TARGET_CLASSES):
-        sums["label"] = None
-    return _add_up(sums)
-
-
-def _add_up(sums: pd.DataFrame) -> pd.DataFrame:
-    """Merge the rows that have the same category, group and label."""
-    at = sums.groupby(_KEYS, dropna=False, observed=True).ngroup().to_numpy()
-    _, first = np.unique(at, return_index=True)
-    keys = sums[_KEYS].iloc[first].reset_index(drop=True)
-    pooled = get_moments(sums).pool(at, len(first))
-    return keys.assign(n=pooled.weight, mean=pooled.mean, scatter=pooled.scatter)
-
-
-def index_categories(sums: pd.DataFrame, counted: Collection[str], n_values: int) -> pd.DataFrame:
-    """Replace the category names in ``sums["level"]`` by their positions in ``counted``.
-
-    Categories that are not in ``counted`` get -1, and missing values get ``n_values - 1``.
-    """
-    positions = pd.Series(range(len(counted)), pd.Index([*counted], dtype="str"))
-    indices = sums["level"].map(positions).fillna(-1)
-    return sums.assign(level=indices.mask(sums["level"].isna(), n_values - 1).astype(np.intp))
+def check_target_length(n_rows: int, y: NDArray[Any], number: int) -> None:
+    """Raise DataError unless y has a value for each row of partition ``number``."""
+    if len(y) != n_rows:
+        raise DataError(
+            f"partition {number} has inconsistent numbers of samples: X has {n_rows}, y has "
+            f"{len(y)}; take both from one frame, or partition them alike"
+        )

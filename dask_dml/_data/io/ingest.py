@@ -27,10 +27,10 @@ from dask_dml._data.columns.parse_text import NumberFormat, read_numbers
 from dask_dml._data.columns.schema import encode_table
 from dask_dml._data.columns.summaries import (
     ColumnSummary,
+    SummaryOptions,
     TableSummary,
-    drop_incomplete,
-    summarise_table,
 )
+from dask_dml._data.columns.summarise import drop_incomplete, summarise_table
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.dask_arrays import with_known_chunks
 from dask_dml._data.dask_frames import is_dask_frame
@@ -266,7 +266,8 @@ def _ingest_frame(
     is_local = not is_dask_frame(frame)
     table = _in_parts(frame) if is_local else frame
     target = roles.non_features.get("target")
-    summary = summarise_table(table, [*filter(None, (*roles.encoded, target))], is_local)
+    counted = {*filter(None, (*roles.encoded, target))}
+    summary = summarise_table(table, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
     encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)
@@ -432,8 +433,8 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
 
 
 def _first_non_numeric(column: ColumnSummary) -> str:
-    """Return a text column's first non-numeric value, or its first value if all are numeric."""
-    names = [*column.category_counts]
+    """Return a text column's most frequent non-numeric value, or a numeric one if it has none."""
+    names = [*column.categories.most_common()]
     is_odd = np.isnan(read_numbers(as_text(names), NumberFormat(), is_strict=True))
     return names[int(np.argmax(is_odd))]
 
@@ -505,12 +506,12 @@ def _choose_encoder(
 
 def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
     """Return a column's distinct values, sorted. Raises `IngestError` if there are too many."""
-    if column.n_uncounted or len(column.category_counts) > MAX_LABELS:
+    if column.categories.n_uncounted or len(column.categories) > MAX_LABELS:
         raise IngestError(
             f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
         )
     dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
-    categories: list[Any] = np.sort(cast_categories([*column.category_counts], dtype)).tolist()
+    categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
     return categories
 
 

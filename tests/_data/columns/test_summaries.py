@@ -17,9 +17,14 @@ from hypothesis import strategies as st
 
 from dask_dml._data.columns import summaries
 from dask_dml._data.columns.parse_text import NumberFormat
-from dask_dml._data.columns.summaries import summarise_frame, summarise_table
+from dask_dml._data.columns.summaries import SummaryOptions
+from dask_dml._data.columns.summarise import summarise_partition, summarise_table
 
 N = 400
+
+
+def summarise_frame(frame, number=0, **options):
+    return summarise_partition(frame, number, options=SummaryOptions(**options)).finish()
 
 
 @pytest.fixture
@@ -46,7 +51,9 @@ def test_partitions_add_up_to_the_table(cuts):
     merged, whole = reduce(add, parts), summarise_frame(table)
     assert merged.n_rows == N
     assert merged.partitions == tuple(np.diff(edges))
-    assert merged.columns["c"].category_counts == whole.columns["c"].category_counts
+    assert (
+        merged.columns["c"].categories.most_common() == whole.columns["c"].categories.most_common()
+    )
     mine, theirs = merged.columns["x"].numbers, whole.columns["x"].numbers
     assert (mine.n_finite, mine.minimum, mine.maximum) == (N, theirs.minimum, theirs.maximum)
     np.testing.assert_allclose([mine.mean, mine.deviation], [theirs.mean, theirs.deviation])
@@ -59,7 +66,7 @@ def test_a_summary_has_the_figures_of_pandas(table):
     assert number.n_missing == table["number"].isna().sum()
     assert number.numbers.mean == pytest.approx(table["number"].mean())
     assert number.numbers.deviation == pytest.approx(table["number"].std(ddof=0))
-    assert level.category_counts == table["level"].value_counts().to_dict()
+    assert level.categories.most_common() == table["level"].value_counts().to_dict()
     assert time.times.parts["month"] == set(table["time"].dt.month)
     assert time.times.parts["weekday"] == set(table["time"].dt.day_of_week)
     assert time.times.parts["hour"] == set(table["time"].dt.hour)
@@ -101,10 +108,10 @@ def test_numbers_in_text_have_the_moments_of_the_sample(monkeypatch):
 def test_only_the_most_frequent_levels_are_counted(monkeypatch):
     monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 3)
     names = pd.Series(["a"] * 9 + ["b"] * 8 + ["c"] * 7 + [f"x{i}" for i in range(5)])
-    part = summarise_frame(names.to_frame("n"))
+    part = summarise_frame(names.to_frame("n"), counted=["n"])
     column = (part + part).columns["n"]
-    assert column.category_counts == {"a": 18, "b": 16, "c": 14}
-    assert column.n_uncounted == 10
+    assert column.categories.most_common() == {"a": 18, "b": 16, "c": 14}
+    assert column.categories.n_uncounted == 10
 
 
 def test_ids_are_integers_that_occur_once():

@@ -12,7 +12,7 @@ from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
 from dask_dml._data.columns import summaries
-from dask_dml._data.columns.summaries import summarise_table
+from dask_dml._data.columns.summarise import summarise_table
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml.impute import SimpleImputer
 from dask_dml.preprocessing import (

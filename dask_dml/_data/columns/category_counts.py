@@ -1,0 +1,207 @@
+"""Mergeable counts of a column's categories, in arrays of bounded size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute
+
+from dask_dml._data.columns.category_keys import ABSENT, Keys, get_buffers, hash_names, locate_keys
+from dask_dml._data.columns.target_sums import TargetSums
+
+# The number of distinct values is estimated from this many of the smallest keys, with a standard
+# error of 0.8 % (Bar-Yossef et al., 2002).
+_SKETCH_KEYS = 2**14
+# A category takes this much for its key, its count and the offset of its name.
+_CATEGORY_BYTES = 24
+
+
+@dataclass(frozen=True, eq=False)
+class CategoryCounts:
+    """The number of rows of each category. ``a + b`` counts the rows of both.
+
+    - ``keys``, ``names``, ``counts``: one entry for each category, sorted by key.
+    - ``target``: None, or the sums of the target for each category, followed by those for the
+      uncounted rows and those for the rows in which the column is missing.
+    - ``n_uncounted``: the number of rows whose category `keep_frequent` has evicted. If there are
+      any, the counts are lower bounds, since an evicted category starts from zero when it returns.
+    - ``evicted_keys``: the smallest keys of the evicted categories.
+    """
+
+    keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
+    names: pa.LargeStringArray = field(default_factory=lambda: pa.array([], pa.large_string()))
+    counts: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, np.int64))
+    target: TargetSums | None = None
+    n_uncounted: int = 0
+    evicted_keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
+
+    @classmethod
+    def of_rows(
+        cls,
+        codes: NDArray[np.integer[Any]],
+        names: pa.LargeStringArray,
+        keys: Keys,
+        target: TargetSums | None,
+    ) -> CategoryCounts:
+        """Count the result of `read_categories`. ``target`` has a set for each row."""
+        n_categories = len(keys)
+        order = np.argsort(keys)
+        positions = np.empty(n_categories + 1, np.intp)
+        positions[order] = np.arange(n_categories)
+        positions[-1] = n_categories + 1
+        at = positions.take(codes)
+        return cls(
+            keys=keys[order],
+            names=names.take(order),
+            counts=np.bincount(at, minlength=n_categories)[:n_categories],
+            target=None if target is None else target.pool(at, n_categories + 2),
+        )
+
+    @classmethod
+    def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
+        """Convert a few counts by name."""
+        names = pa.array([*counts], pa.large_string())
+        keys = hash_names(names)
+        order = np.argsort(keys)
+        return cls(keys[order], names.take(order), np.array([*counts.values()], np.int64)[order])
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __add__(self, other: CategoryCounts) -> CategoryCounts:
+        keys = np.concatenate([self.keys, other.keys])
+        order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
+        keys = keys[order]
+        is_first = np.ones(len(keys), bool)
+        is_first[1:] = keys[1:] != keys[:-1]
+        firsts = np.flatnonzero(is_first)
+        positions = np.empty(len(keys), np.intp)
+        positions[order] = np.cumsum(is_first) - 1
+        counts = np.zeros(len(firsts), np.int64)
+        counts[positions[: len(self)]] = self.counts
+        counts[positions[len(self) :]] += other.counts
+        return CategoryCounts(
+            keys=keys[firsts],
+            names=pa.concat_arrays([self.names, other.names]).take(order[firsts]),
+            counts=counts,
+            target=self._add_targets(other, positions, len(firsts)),
+            n_uncounted=self.n_uncounted + other.n_uncounted,
+            evicted_keys=_merge_smallest(self.evicted_keys, other.evicted_keys),
+        )
+
+    def _add_targets(
+        self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
+    ) -> TargetSums | None:
+        total = None
+        destinations = []
+        for part, own in ((self, positions[: len(self)]), (other, positions[len(self) :])):
+            if part.target is not None:
+                total = part.target if total is None else total.append(part.target)
+                destinations += [own, np.array([n_categories, n_categories + 1])]
+        return None if total is None else total.pool(np.concatenate(destinations), n_categories + 2)
+
+    @property
+    def n_counted(self) -> int:
+        """Number of rows in ``counts``."""
+        return int(self.counts.sum())
+
+    @property
+    def n_distinct(self) -> int:
+        """Number of distinct values, which may be an estimate if some rows are uncounted."""
+        if not self.n_uncounted:
+            return len(self)
+        smallest = _merge_smallest(self.keys, self.evicted_keys)
+        if len(smallest) < _SKETCH_KEYS:
+            return len(smallest)
+        estimate = round((_SKETCH_KEYS - 1) * 2.0**64 / float(smallest[-1]))
+        return min(max(estimate, len(self)), len(self) + self.n_uncounted)
+
+    @property
+    def nbytes(self) -> int:
+        """The size in memory. Unlike Arrow's own figure, it depends on the content alone."""
+        name_nbytes = get_buffers(self.names)[0].nbytes
+        target_nbytes = 0 if self.target is None else self.target.nbytes
+        return _CATEGORY_BYTES * len(self) + name_nbytes + target_nbytes + self.evicted_keys.nbytes
+
+    def locate(self, names: Iterable[str]) -> NDArray[np.intp]:
+        """Return the positions of those of the names that are counted."""
+        at = locate_keys(self.keys, hash_names(pa.array([*names], pa.large_string())))
+        return at[at != ABSENT]
+
+    def count_rows(self, names: Iterable[str]) -> int:
+        """Return the number of rows that have one of the names."""
+        return int(self.counts[self.locate(names)].sum()) if len(self) else 0
+
+    def most_common(self, n_categories: int | None = None) -> dict[str, int]:
+        """Return the largest counts by name, in descending order, with ties in order of name."""
+        if not len(self):
+            return {}
+        table = pa.record_batch({"count": self.counts, "name": self.names})
+        order = [("count", "descending"), ("name", "ascending")]
+        top = table.take(compute.select_k_unstable(table, n_categories or len(self), order))
+        return dict(zip(top["name"].to_pylist(), top["count"].to_numpy().tolist(), strict=True))
+
+    def select_frequent(self, n_categories: int) -> NDArray[np.bool_]:
+        """Return a mask of the most frequent categories.
+
+        Ties go to the smaller key, so that all partitions favour the same categories.
+        """
+        if n_categories >= len(self):
+            return np.ones(len(self), bool)
+        lowest = np.sort(self.counts)[-n_categories]
+        is_frequent: NDArray[np.bool_] = self.counts > lowest
+        n_free = n_categories - np.count_nonzero(is_frequent)
+        is_frequent[np.flatnonzero(self.counts == lowest)[:n_free]] = True
+        return is_frequent
+
+    def keep_frequent(self, n_categories: int) -> CategoryCounts:
+        """Evict all but the most frequent categories."""
+        if n_categories >= len(self):
+            return self
+        is_kept = self.select_frequent(n_categories)
+        kept = np.flatnonzero(is_kept)
+        evicted = np.flatnonzero(~is_kept)
+        destinations = np.full(len(self) + 2, n_categories)
+        destinations[kept] = np.arange(n_categories)
+        destinations[-1] = n_categories + 1
+        return replace(
+            self,
+            keys=self.keys[kept],
+            names=self.names.take(kept),
+            counts=self.counts[kept],
+            target=self.target and self.target.pool(destinations, n_categories + 2),
+            n_uncounted=self.n_uncounted + int(self.counts[evicted].sum()),
+            evicted_keys=_merge_smallest(self.evicted_keys, self.keys[evicted]),
+        )
+
+    def count_fitting(self, limit_bytes: float) -> int:
+        """Return how many of the most frequent categories fit in a size."""
+        sizes = _CATEGORY_BYTES + np.diff(get_buffers(self.names)[1])
+        if self.target is not None:
+            sizes += self.target.set_nbytes[: len(self)]
+        # NumPy sorts 16-bit integers in linear time, and larger counts are too few to matter.
+        rarity = -np.minimum(self.counts, 2**15 - 1).astype(np.int16)
+        totals = np.cumsum(sizes[np.argsort(rarity, kind="stable")])
+        return int(np.searchsorted(totals, limit_bytes, side="right"))
+
+
+def _merge_smallest(first: Keys, second: Keys) -> Keys:
+    """Return the smallest distinct keys of two sorted arrays."""
+    keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
+    return np.append(keys[:1], keys[1:][keys[1:] != keys[:-1]][: _SKETCH_KEYS - 1])
+
+
+def compute_fair_share(sizes: Iterable[int], budget: int) -> float:
+    """Return the largest limit for which the sizes, each cut to that limit, fit in a budget."""
+    ascending = sorted(sizes)
+    for n_smaller, size in enumerate(ascending):
+        share = budget / (len(ascending) - n_smaller)
+        if size > share:
+            return share
+        budget -= size
+    return np.inf

@@ -1,0 +1,89 @@
+"""64-bit hashes of category names, called *keys*, by which categories are merged and looked up.
+
+pyarrow has no kernel that returns hashes, and its lookups build their hash table anew in each call.
+A sorted array of keys needs no such table, and has the same size however long the names are. Two of
+a million names share a key with a probability of 3e-8. Saved models contain keys, so the hash
+function must never change.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+Keys: TypeAlias = NDArray[np.uint64]
+Bits = TypeVar("Bits", int, Keys)
+
+ABSENT = -1
+_ALL_BITS = 2**64 - 1
+_GOLDEN_RATIO = 0x9E3779B97F4A7C15
+_WORD_BYTES = 8
+_BYTE_MASKS = np.array([2 ** (8 * n) - 1 for n in range(_WORD_BYTES + 1)], np.uint64)
+# Text is hashed in pieces of about this size, so that the temporary arrays stay in the CPU cache.
+_PIECE_BYTES = 2**16
+
+
+def scramble(bits: Bits) -> Bits:
+    """Apply the output function of SplitMix64 (Steele et al., 2014)."""
+    bits = (bits ^ bits >> 30) * 0xBF58476D1CE4E5B9 & _ALL_BITS
+    bits = (bits ^ bits >> 27) * 0x94D049BB133111EB & _ALL_BITS
+    return bits ^ bits >> 31
+
+
+def hash_name(name: str) -> int:
+    """Return the key of one name: a sum over its words of 8 bytes, each salted by its position."""
+    data = name.encode(errors="replace")
+    key = 0
+    for start in range(0, max(len(data), 1), _WORD_BYTES):
+        word = int.from_bytes(data[start : start + _WORD_BYTES], "little")
+        n_bytes_left = len(data) - start
+        key += scramble(word ^ ((n_bytes_left + 1) * _GOLDEN_RATIO & _ALL_BITS))
+    return key & _ALL_BITS
+
+
+def hash_names(names: pa.LargeStringArray) -> Keys:
+    """Return the `hash_name` of each name."""
+    data, offsets = get_buffers(names)
+    keys = np.empty(len(names), np.uint64)
+    cuts = np.searchsorted(offsets, np.arange(_PIECE_BYTES, len(data), _PIECE_BYTES))
+    for start, stop in pairwise(sorted({0, *cuts.tolist(), len(names)})):
+        own = offsets[start : stop + 1]
+        keys[start:stop] = _hash_piece(data[own[0] : own[-1]], own - own[0])
+    return keys
+
+
+def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
+    padded = np.concatenate([data, np.zeros(_WORD_BYTES, np.uint8)])
+    word_at_byte: Keys = np.ndarray(len(data) + 1, "<u8", padded, strides=(1,))
+    n_words = np.maximum((np.diff(offsets) + _WORD_BYTES - 1) // _WORD_BYTES, 1)
+    first_words = np.cumsum(n_words) - n_words
+    owners = np.repeat(np.arange(len(n_words)), n_words)
+    starts = offsets[owners] + _WORD_BYTES * (np.arange(len(owners)) - first_words[owners])
+    n_bytes_left = offsets[1:][owners] - starts
+    words = word_at_byte[starts] & _BYTE_MASKS.take(n_bytes_left, mode="clip")
+    salts = (n_bytes_left + 1).view(np.uint64) * _GOLDEN_RATIO
+    return np.add.reduceat(scramble(words ^ salts), first_words)
+
+
+def get_buffers(names: pa.LargeStringArray) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Return the bytes of n names, and the n + 1 offsets at which they start and end."""
+    if not len(names):
+        return np.empty(0, np.uint8), np.zeros(1, np.int64)
+    _, offset_buffer, data_buffer = names.buffers()
+    offsets = np.frombuffer(offset_buffer, np.int64)[names.offset : names.offset + len(names) + 1]
+    data = np.frombuffer(data_buffer or b"", np.uint8)
+    return data[offsets[0] : offsets[-1]], offsets - offsets[0]
+
+
+def locate_keys(known: Keys, keys: Keys) -> NDArray[np.intp]:
+    """Return the index of each key in the sorted array ``known``, or `ABSENT`."""
+    if not len(known):
+        return np.full(len(keys), ABSENT)
+    at = known.searchsorted(keys)
+    return np.where(known.take(at, mode="clip") == keys, at, ABSENT)

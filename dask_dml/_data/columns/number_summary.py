@@ -1,0 +1,169 @@
+"""Mergeable statistics of a table's numeric columns, computed for many columns at once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
+from dask_dml._utils.typing import Array
+
+# A column with at most this many distinct numbers gets value counts, because they may be codes.
+_MAX_COUNTED_NUMBERS = 100
+# Sorting a column is slow, so a subsample of about this many rows is checked first.
+_PROBE_ROWS = 500
+
+
+class NumberCounts(NamedTuple):
+    """How often each finite value occurs in some columns, sorted by column and then by value."""
+
+    columns: NDArray[np.intp]
+    values: Array
+    counts: NDArray[np.int64]
+
+    def select(self, is_selected: NDArray[np.bool_]) -> NumberCounts:
+        """Keep the columns of a mask."""
+        is_kept = is_selected[self.columns]
+        return NumberCounts(self.columns[is_kept], self.values[is_kept], self.counts[is_kept])
+
+
+@dataclass(frozen=True, eq=False)
+class NumberSummary:
+    """Statistics of p numeric columns.
+
+    - ``columns``: their positions in the table, in increasing order.
+    - ``is_id_like``: whether the values are integers that are unique within each partition.
+    - ``is_counted``: whether a column has so few distinct values that ``counts`` lists them. Its
+      ``columns`` are indices below p.
+    - ``sample``: the values in the sampled rows, of shape (p, n_sampled).
+    """
+
+    columns: NDArray[np.intp]
+    statistics: ColumnStatistics
+    is_id_like: NDArray[np.bool_]
+    is_counted: NDArray[np.bool_]
+    counts: NumberCounts
+    sample: Array
+
+    @classmethod
+    def of_values(
+        cls, columns: NDArray[np.intp], values: Array, sampled: NDArray[np.intp]
+    ) -> NumberSummary:
+        """Summarise values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
+        statistics = value_statistics(values)
+        probe = np.sort(values[:, :: max(values.shape[1] // _PROBE_ROWS, 1)])
+        is_counted, is_id_like = _classify(probe)
+        candidates = np.flatnonzero(is_counted | is_id_like)
+        ordered = np.sort(values[candidates])
+        is_counted[candidates], is_id_like[candidates] = _classify(ordered)
+        counts = _count_runs(np.flatnonzero(is_counted), ordered[is_counted[candidates]])
+        return cls(
+            columns, statistics, is_id_like, is_counted, counts, values.take(sampled, axis=1)
+        )
+
+    @classmethod
+    def side_by_side(cls, parts: Sequence[NumberSummary]) -> NumberSummary:
+        """Join the summaries of consecutive columns of the same rows."""
+        starts = np.cumsum([0, *(len(part.columns) for part in parts[:-1])])
+        counts = [
+            part.counts._replace(columns=part.counts.columns + start)
+            for part, start in zip(parts, starts, strict=True)
+        ]
+        return cls(
+            columns=np.concatenate([part.columns for part in parts]),
+            statistics=ColumnStatistics.concatenate([part.statistics for part in parts]),
+            is_id_like=np.concatenate([part.is_id_like for part in parts]),
+            is_counted=np.concatenate([part.is_counted for part in parts]),
+            counts=_concatenate(counts),
+            sample=np.concatenate([part.sample for part in parts]),
+        )
+
+    @property
+    def nbytes(self) -> int:
+        parts = (self.columns, self.statistics, self.is_id_like, self.is_counted, self.sample)
+        return sum(part.nbytes for part in (*parts, *self.counts))
+
+    def merge(self, other: NumberSummary, kept: NDArray[np.intp]) -> NumberSummary:
+        """Summarise the rows of both. ``kept`` lists the rows of the joined samples that stay."""
+        columns = np.union1d(self.columns, other.columns)
+        first = self._widen(columns)
+        second = other._widen(columns)
+        counts = _add_counts(_concatenate([first.counts, second.counts]))
+        has_few = np.bincount(counts.columns, minlength=len(columns)) <= _MAX_COUNTED_NUMBERS
+        is_counted = first.is_counted & second.is_counted & has_few
+        n_first = first.sample.shape[1]
+        split = np.searchsorted(kept, n_first)
+        sample = np.empty((len(columns), len(kept)))
+        sample[:, :split] = first.sample.take(kept[:split], axis=1)
+        sample[:, split:] = second.sample.take(kept[split:] - n_first, axis=1)
+        return NumberSummary(
+            columns=columns,
+            statistics=first.statistics + second.statistics,
+            is_id_like=first.is_id_like & second.is_id_like,
+            is_counted=is_counted,
+            counts=counts.select(is_counted),
+            sample=sample,
+        )
+
+    def _widen(self, columns: NDArray[np.intp]) -> NumberSummary:
+        """Add empty entries for the columns that are numeric only in other partitions."""
+        if len(columns) == len(self.columns):
+            return self
+        own = np.searchsorted(columns, self.columns)
+        sources = np.full(len(columns), -1)
+        sources[own] = np.arange(len(own))
+        no_values = value_statistics(np.empty((1, 0)))
+        return NumberSummary(
+            columns=columns,
+            statistics=ColumnStatistics.concatenate([self.statistics, no_values]).take(sources),
+            is_id_like=np.append(self.is_id_like, True)[sources],
+            is_counted=np.append(self.is_counted, True)[sources],
+            counts=self.counts._replace(columns=own[self.counts.columns]),
+            sample=np.vstack([self.sample, np.full(self.sample.shape[1], np.nan)])[sources],
+        )
+
+    def get_counts(self, index: int) -> dict[float, int]:
+        """Return the value counts of a column; they are empty unless it `is_counted`."""
+        own = slice(*self.counts.columns.searchsorted([index, index + 1]))
+        values = self.counts.values[own].tolist()
+        return dict(zip(values, self.counts.counts[own].tolist(), strict=True))
+
+
+def _classify(ordered: Array) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+    """Return which sorted columns have few distinct values, and which only distinct integers."""
+    is_finite = np.isfinite(ordered)
+    n_finite = is_finite.sum(axis=1)
+    n_repeated = ((ordered[:, 1:] == ordered[:, :-1]) & is_finite[:, 1:]).sum(axis=1)
+    has_fractions = (np.floor(ordered) < ordered).any(axis=1)
+    return n_finite - n_repeated <= _MAX_COUNTED_NUMBERS, (n_repeated == 0) & ~has_fractions
+
+
+def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
+    is_start = np.ones(ordered.shape, bool)
+    is_start[:, 1:] = (ordered[:, 1:] != ordered[:, :-1]) & ~np.isnan(ordered[:, :-1])
+    starts = np.flatnonzero(is_start)
+    values = ordered.ravel()[starts] + 0.0  # Adding zero turns -0.0 into 0.0.
+    counts = np.diff(starts, append=ordered.size)
+    owners = columns[starts // max(ordered.shape[1], 1)]
+    is_finite = np.isfinite(values)
+    return NumberCounts(owners[is_finite], values[is_finite], counts[is_finite])
+
+
+def _concatenate(parts: Sequence[NumberCounts]) -> NumberCounts:
+    return NumberCounts(*map(np.concatenate, zip(*parts, strict=True)))
+
+
+def _add_counts(given: NumberCounts) -> NumberCounts:
+    """Sort the entries, and add up those for the same column and value."""
+    order = np.lexsort((given.values, given.columns))
+    columns = given.columns[order]
+    values = given.values[order]
+    is_start = np.ones(len(order), bool)
+    is_start[1:] = (columns[1:] != columns[:-1]) | (values[1:] != values[:-1])
+    starts = np.flatnonzero(is_start)
+    counts = np.add.reduceat(given.counts[order], starts)
+    return NumberCounts(columns[starts], values[starts], counts)
