@@ -29,7 +29,7 @@ from dask_dml._data.columns.branches import (
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.columns.summarise import finish, sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
-from dask_dml._data.conversion import is_frame
+from dask_dml._data.conversion import is_frame, open_single_target
 from dask_dml._data.dask_frames import (
     FrameEncoding,
     as_frame,
@@ -104,6 +104,14 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     @property
     def _needs_target(self) -> bool:  # type: ignore[override]
         return any(_needs_target(each) for _, each in self._named_branches())
+
+    def _uses_target(self, source: pd.DataFrame) -> bool:
+        return any(_uses_target(each, source) for _, each in self._named_branches())
+
+    def _get_target(self, table: FrameEncoding, y: Any) -> Any:
+        if self._needs_target:
+            return super()._get_target(table, y)
+        return open_single_target(y) if self._uses_target(table.source) else None
 
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
@@ -442,7 +450,8 @@ def _shared_summariser(branches: Sequence[_Branch]) -> Any:
     tasks = {}
     for branch, summarise in zip(branches, needed, strict=True):
         if summarise is not None:
-            tasks[branch.name] = summarise, branch.table.columns, _needs_target(branch.transformer)
+            uses_target = _uses_target(branch.transformer, branch.table.source)
+            tasks[branch.name] = summarise, branch.table.columns, uses_target
         elif branch.keeps_surrogate:
             tasks[branch.name] = make_summariser(branch.table, False), branch.table.columns, False
     return partial(_summarise, tasks)
@@ -450,8 +459,8 @@ def _shared_summariser(branches: Sequence[_Branch]) -> Any:
 
 def _summarise(tasks: dict[str, Any], part: pd.DataFrame, number: int, y: Any) -> _Summary:
     summaries = {
-        name: summarise(part[columns], number, y=y if needs_target else None)
-        for name, (summarise, columns, needs_target) in tasks.items()
+        name: summarise(part[columns], number, y=y if uses_target else None)
+        for name, (summarise, columns, uses_target) in tasks.items()
     }
     ranks = rank_rows(np.arange(len(part)), seed=number)
     rows = _draw_rows(ranks, part.shape[1])
@@ -474,6 +483,11 @@ def _is_nested(transformer: Any) -> bool:
 
 def _needs_target(transformer: Any) -> bool:
     return any(getattr(step, "_needs_target", False) for step in flatten_pipeline(transformer))
+
+
+def _uses_target(transformer: Any, source: pd.DataFrame) -> bool:
+    optional = (step for step in flatten_pipeline(transformer) if hasattr(step, "_uses_target"))
+    return _needs_target(transformer) or any(step._uses_target(source) for step in optional)
 
 
 def _foreign_steps(transformer: Any) -> Iterator[Any]:

@@ -23,6 +23,8 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._data.columns import dates, encoders, parse_text, schema, select_encoder
+from dask_dml._data.columns.category_table import CategoryTable
+from dask_dml._data.columns.high_cardinality import PackedNames
 from dask_dml._data.parties.ownership import SLICE, Ownership, join_slices, slice_of
 from dask_dml._engine.environment import describe_environment
 from dask_dml._utils.functions import SavedFunction
@@ -73,7 +75,8 @@ _RECORDS = (
     Ownership, SavedFunction, dates.TrainingPeriod, parse_text.NumberFormat, schema.ColumnSchema,
     select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
     encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
-    encoders.TimeEncoder, encoders.WordEncoder,
+    encoders.TimeEncoder, encoders.WordEncoder, encoders.HighCardinalityEncoder, CategoryTable,
+    PackedNames,
 )  # fmt: skip
 
 

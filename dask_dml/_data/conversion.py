@@ -259,6 +259,27 @@ def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
     return [*zip(X, y, strict=True)]
 
 
+def open_single_target(y: Any) -> Any:
+    """Return y with shape (n,) if it is one column of numbers or labels, and otherwise None.
+
+    This is for transformers that can do without a target. A pipeline hands them whatever its last
+    step takes, and it is for that step to reject it.
+    """
+    if y is None:
+        return None
+    try:
+        y = unwrap_array(y, "y")
+        if is_dask_collection(y):
+            plain_values(y._meta, "y")
+        else:
+            y = plain_values(y, "y")
+    except ValueError:  # such as dates, or lists of different lengths
+        return None
+    if y.ndim == 2 and y.shape[1] == 1:
+        return y[y.columns[0]] if is_dask_frame(y) else y[:, 0]
+    return y if y.ndim == 1 else None
+
+
 def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     """Raise DataError if ``values`` has missing entries, and otherwise return it unchanged.
 

@@ -68,9 +68,16 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
     The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
     chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
     """
-    mapped = frame.map_partitions(function, meta=function(frame._meta))
+    sent = sent_once_if_large(function)
+    arguments = [function] if sent is function else [convert_partition, as_partition_argument(sent)]
+    mapped = frame.map_partitions(*arguments, meta=function(frame._meta))
     mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
     return mapped
+
+
+def convert_partition(part: Any, converter: Callable[[Any], Any]) -> Any:
+    """Call a function that was passed to ``frame.map_partitions`` as an argument."""
+    return converter(part)
 
 
 def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other: Any) -> Any:

@@ -11,15 +11,19 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._data.columns import dates, encoders
+from dask_dml._data.columns.category_table import CategoryTable
 from dask_dml._data.columns.encoders import (
     CategoryEncoder,
     FrameEncoder,
+    HighCardinalityEncoder,
     NumberEncoder,
     Pair,
     TimeEncoder,
 )
+from dask_dml._data.columns.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
 from dask_dml._data.columns.parse_text import DURATION, ISO
 from dask_dml._data.columns.schema import ColumnSchema
+from dask_dml._data.dtypes import plain_name
 from dask_dml._export.expressions import (
     Expression,
     absolute,
@@ -62,6 +66,7 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
     names = (each.column for each in vectorizer._choices)
     columns, schema = dict(zip(names, features.columns, strict=True)), vectorizer._schema
     table = vectorizer._encoder
+    table_names = {each.column: each.table_names for each in vectorizer._choices}
     times = {name: _read_time(e, columns[name], schema[name]) for name, e in table.times.items()}
     numbers, codes = list[Expression](), list[Expression]()
     for encoder in table.encoders:
@@ -69,8 +74,9 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
         if isinstance(encoder, NumberEncoder):
             encoded = _encode_number(encoder, _read_number(encoder, columns[name], schema[name]))
         elif isinstance(encoder, CategoryEncoder):
-            known = list_spellings(encoder._codes_by_spelling)
-            encoded = [], [map_categories(columns[name], known, partial(_get_codes, encoder))]
+            encoded = [], [_encode_category(encoder, columns[name])]
+        elif isinstance(encoder, HighCardinalityEncoder):
+            encoded = _encode_high_cardinality(encoder, table_names[name], columns[name])
         elif isinstance(encoder, TimeEncoder):
             encoded = _encode_time(encoder, times[name])
             if interval := encoder.interval:
@@ -92,6 +98,34 @@ def translate_vectorizer(vectorizer: Any, features: Features) -> Features:
             equals(x, k) for x, n in zip(codes, table.sizes, strict=True) for k in range(n)
         )
     return Features(features.table, [*numbers, *categorical], is_float32=True)
+
+
+def _encode_category(encoder: CategoryEncoder, feature: Feature) -> Expression:
+    known = list_spellings(encoder._codes_by_spelling)
+    return map_categories(feature, known, partial(_get_codes, encoder))
+
+
+def _encode_high_cardinality(
+    encoder: HighCardinalityEncoder, packed: PackedNames | None, feature: Feature
+) -> _Encoded:
+    table = encoder.table
+    if packed is None:
+        raise CannotExportError(
+            f"column {encoder.column!r} has a {encoder.kind} for {len(table.keys):,} categories, "
+            f"and a table of more than {MAX_EXPORTED_CATEGORIES:,} is too large to export: leave "
+            "that column out, or serve the model with dask_dml.save and dask_dml.load_model"
+        )
+    names = packed.unpack()
+    known = list_spellings(dict.fromkeys([*names, *map(plain_name, names)]))
+    numbers = [
+        map_categories(feature, known, partial(_get_values, table, j))
+        for j in range(len(table.features))
+    ]
+    return numbers, [_encode_category(encoder.frequent, feature)] if encoder.frequent else []
+
+
+def _get_values(table: CategoryTable, feature: int, values: list[Any]) -> list[float]:
+    return [*map(float, table.values[0, [*map(table.locate_value, values)], feature])]
 
 
 def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:

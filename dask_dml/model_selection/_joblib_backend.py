@@ -63,6 +63,7 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._distributed.driver import current_driver
 from dask_dml._supervision.client import is_in_task
 from dask_dml._supervision.scope import using_cluster
+from dask_dml._utils.pipelines import walk_steps
 from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import ClusterError, DaskDMLError
 from dask_dml.feature_extraction import text
@@ -537,7 +538,10 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | 
             train, test = np.searchsorted(used, train), np.searchsorted(used, test)
         if steps:
             target = None if y is None else safe_indexing(y, train)
-            X = clone(Pipeline(steps)).fit(safe_indexing(X, train), target).transform(X)
+            fitted = clone(Pipeline(steps)).fit(safe_indexing(X, train), target)
+            if any(getattr(step, "_is_cross_fitted", False) for step in walk_steps(fitted)):
+                return None  # `transform` would leak the targets of the training rows.
+            X = fitted.transform(X)
         (X,) = stack.enter_context(cache_data(X))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
@@ -23,15 +23,18 @@ from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
+from dask_dml._data.columns.cross_fitting import with_groups
 from dask_dml._data.columns.encoders import (
     FEW_ROWS,
     Encoder,
     FrameEncoder,
+    HighCardinalityEncoder,
     NumberEncoder,
     Pair,
     TableEncoder,
     TimeEncoder,
 )
+from dask_dml._data.columns.high_cardinality import MAX_CLASSES, N_FOLDS, TargetMeans
 from dask_dml._data.columns.interactions import choose_pairs
 from dask_dml._data.columns.parse_text import ISO
 from dask_dml._data.columns.schema import (
@@ -42,8 +45,14 @@ from dask_dml._data.columns.schema import (
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarise import summarise_partition, summarise_table
-from dask_dml._data.conversion import column_names, compute_known_columns, unwrap_array
+from dask_dml._data.columns.summarise import select_text, summarise_partition, summarise_table
+from dask_dml._data.conversion import (
+    column_names,
+    compute_columns,
+    compute_known_columns,
+    open_single_target,
+    unwrap_array,
+)
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
@@ -61,6 +70,15 @@ from dask_dml.errors import DataError
 _SCALARS = (str, float, int, bool)  # For these, `numpy.ndim` is slow and not needed.
 
 
+class _Training(NamedTuple):
+    """What `fit_transform` needs to encode the training rows. ``lengths`` are per partition."""
+
+    table: Any
+    y: Any
+    lengths: tuple[int, ...]
+    target_means: Mapping[str, TargetMeans]
+
+
 @with_parameters
 class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator):
     """Turn raw tables into features for linear models, or for trees.
@@ -72,25 +90,31 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
       second feature. Columns with at most ten distinct values are also one-hot encoded.
     - String, boolean and categorical columns are one-hot encoded. Rare and unseen categories are
       grouped as "other", and missing values are a category of their own.
+    - Columns with hundreds to millions of categories, such as customers or ads, become the mean
+      target of each category, as in `TargetEncoder`, or its frequency if there is no target. Their
+      frequent categories keep one-hot features.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
       for weekday effects, a year for month effects, and two years for a trend. If two dates are
       correlated, such as order and delivery, one is replaced by the interval between them.
-    - Ids, free text and constant columns are dropped.
+    - Constant columns are dropped, and so are ids and free text, whose values are nearly unique.
 
     With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
     scikit-learn and LightGBM. Numeric columns are unchanged, with NaN for missing values. Each
-    string column becomes one categorical column, with the same categories as above. Date parts are
+    string column becomes one categorical column. Target means, frequencies and date parts are
     numeric.
 
     To override the choice for a column, drop it or change its dtype, as in
-    ``frame.astype({"zip": "category"})``.
+    ``frame.astype({"zip": "category"})``. Integers are numbers unless they are cast like this, and
+    a categorical column is never taken for an id.
 
     Parameters
     ----------
     min_frequency : int, optional
         Minimum number of samples that a category needs to get its own feature. The default grows
-        with the square root of the number of samples, from 2 (for 100 samples) up to 50.
+        with the square root of the number of samples, from 2 (for 100 samples) up to 50. In a
+        column that has target means, it rises to at most 1 % of the samples, the more so the less
+        the categories differ in their target.
     max_categories : int, default 1000
         Maximum number of categories per column that get their own feature. The rest are "other".
     text : {"drop", "hash"}, default "drop"
@@ -123,9 +147,16 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     Notes
     -----
-    Fitting takes one pass over the data, partition by partition. Counts are exact, and so are the
-    means and ranges of numeric and datetime columns. Skewness, log transforms and the statistics of
-    numbers and datetimes stored as text are estimated from a random sample of 4,096 to 65,536 rows.
+    Fitting takes one pass over the data, partition by partition. The means and ranges of numeric
+    and datetime columns are exact. So are the counts of categories, until those of all columns take
+    48 MB; the rarest are then forgotten, and `describe` says so. Skewness, log transforms and the
+    statistics of numbers and datetimes stored as text are estimated from a random sample of 4,096
+    to 65,536 rows.
+
+    ``fit(X, y).transform(X)`` differs from ``fit_transform(X, y)`` if there are target means. The
+    latter, which a pipeline calls, encodes each row with the targets of the other four of five
+    folds, so that its own target does not leak. The folds are random, and deterministic for a given
+    partitioning. Each of up to 10 classes gets a feature, or only one of two.
 
     Interactions are selected on the same sample. A pair must predict validation rows better than
     the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
@@ -167,7 +198,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         X : pandas, polars or Dask DataFrame, array-like of shape (n_samples, n_columns), or files
             Files are given as a path, a glob, a folder or a list of CSV or Parquet files.
         y : array-like of shape (n_samples,), optional
-            The target, which is only used if ``interactions=True``.
+            The target, for target means and interactions. One with several columns is not used for
+            target means.
 
         Returns
         -------
@@ -182,13 +214,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return self
 
     def fit_transform(self, X: Any, y: Any = None) -> Any:  # type: ignore[override]
-        """Fit to a table and return its features; see `fit` and `transform`."""
+        """Fit to a table and return its cross-fitted features; see `fit` and `transform`."""
         with track_call(self) as call:
-            table, lengths = self._learn(X, y)
+            table, y, lengths, target_means = self._learn(X, y)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
+            encoder = self._encoder
+            if target_means:
+                table = with_groups(table, y, lengths, select_text)
+                encoder = _cross_fit(encoder, target_means)
             # Pass None to skip validation: `_learn` has already warned about unparsable values.
-            return encode_table(self._encoder, table, None, lengths)
+            return encode_table(encoder, table, None, lengths)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
@@ -272,8 +308,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         -------
         DataFrame
             One row per column, indexed by name. ``became`` is "number", "categorical",
-            "time", "words" or "left out", ``features`` is the number of output features, and
-            ``reason`` explains the choice. Interactions ("pair") come last, the strongest first.
+            "target mean", "frequency", "time", "words" or "left out", ``features`` is the number
+            of output features, and ``reason`` explains the choice. Interactions ("pair") come last,
+            the strongest first.
         """
         check_is_fitted(self)
         rows = []
@@ -303,8 +340,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         tags.target_tags.required = self.interactions
         return tags
 
-    def _learn(self, X: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
-        """Set the fitted attributes, and return the table and the length of each partition."""
+    def _learn(self, X: Any, y: Any) -> _Training:
+        """Set the fitted attributes."""
         self._check_arguments()
         with track_call(self) as call:
             if are_table_files(X):
@@ -316,9 +353,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             is_remote = is_dask_frame(table) and cluster_client() is not None
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
-            summary = summary or summarise_table(
-                table, self._summary_options, y=self._open_target(table, y)
-            )
+            y = self._open_target(table, y)
+            summary = summary or summarise_table(table, self._summary_options, y)
             call.size = summary.n_rows, n_columns, len(summary.partitions)
         if summary.n_rows < 2:
             raise DataError(
@@ -328,14 +364,21 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         frequency = self.min_frequency or min(max(round(0.2 * summary.n_rows**0.5), 2), 50)
         has_bins = self.splines or self.interactions
         options = EncoderOptions(
-            frequency, self.max_categories, self.text, self.for_trees, has_bins, self.interactions
+            min_frequency=frequency,
+            max_categories=self.max_categories,
+            text=self.text,
+            for_trees=self.for_trees,
+            splines=has_bins,
+            interactions=self.interactions,
+            adapts_frequency=self.min_frequency is None,
         )
         choices = choose_encoders(summary, options)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
         self._decimals = get_decimals(X)
-        self._set_choices(choices)
+        target_means = {each.column: each.target_means for each in choices if each.target_means}
+        self._set_choices([replace(each, target_means=None) for each in choices])
         if not self._encoder.encoders:
             reasons = "; ".join(f"{each.column!r}: {each.reason}" for each in self._choices)
             raise DataError(
@@ -351,16 +394,28 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
-        return table, summary.partitions
+        return _Training(table, y, summary.partitions, target_means)
 
     @property
     def _needs_target(self) -> bool:
         return self.interactions
 
+    def _uses_target(self, source: pd.DataFrame) -> bool:
+        """Whether a target is of use for a table with these dtypes, even if none is needed."""
+        return len(select_text(source).columns) > 0
+
+    @property
+    def _is_cross_fitted(self) -> bool:
+        """Whether `fit_transform` has given other features than `transform` would."""
+        encoders = self._encoder.encoders if self.__sklearn_is_fitted__() else ()
+        return any(each.kind == "target mean" for each in encoders)
+
     @property
     def _summary_options(self) -> SummaryOptions:
         return SummaryOptions(
             min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
+            n_groups=N_FOLDS,
+            max_classes=MAX_CLASSES,
             samples_rows=self.interactions,
         )
 
@@ -379,11 +434,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return replace(table, surrogate=summary)
 
     def _open_target(self, table: Any, y: Any) -> Any:
-        """Return the validated target if interactions are enabled, and otherwise None."""
+        """Return the validated target if it is of use, and otherwise None."""
+        is_lazy = is_dask_frame(table)
         if not self.interactions:
-            return None
+            is_used = self._uses_target(table._meta if is_lazy else table)
+            target = open_single_target(y) if is_used else None
+            if target is not None and not is_lazy:
+                target = compute_columns(y=target)["y"]
+                check_consistent_length(table, target)
+            return target
         target = Rows(table, unwrap_array(y, "y")).target_and_weight(self)[0]
-        if not is_dask_frame(table):
+        if not is_lazy:
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)
             check_consistent_length(table, target)
         return target
@@ -427,6 +488,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         super()._restore(state)
         if pairs is not None:
             self._set_choices(self._choices, pairs)
+
+
+def _cross_fit(encoder: TableEncoder, target_means: Mapping[str, TargetMeans]) -> TableEncoder:
+    """Return the encoder of the training rows, whose tables have the means outside each fold."""
+    encoders = [
+        replace(each, table=target_means[each.column].tabulate(range(N_FOLDS)))
+        if isinstance(each, HighCardinalityEncoder) and each.column in target_means
+        else each
+        for each in encoder.encoders
+    ]
+    return replace(encoder, encoders=encoders)
 
 
 def _has_names(X: Any) -> bool:

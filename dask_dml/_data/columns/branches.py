@@ -21,6 +21,7 @@ from dask_dml._data.dask_frames import (
     as_partition_argument,
     bind_converter,
     compose_converters,
+    convert_partition,
     freeze_frames,
     is_dask_frame,
     unchanged,
@@ -143,7 +144,7 @@ def join_features(
 
     frames, metas = [each.frame for each in branches], [each.meta for each in branches]
     if any(GROUP_COLUMN in frame.columns for frame in frames):
-        # A `TargetEncoder` assigns cross-validation folds by partition, so its partitions are
+        # Target encoding assigns cross-validation folds by partition, so its partitions are
         # fixed. We fix those of the other transformers too, so that all outputs still line up.
         frames = freeze_frames(*frames)
     joined = dd.map_partitions(
@@ -164,7 +165,7 @@ def join_features(
         converter = bind_converter(partial(_as_table, columns, names), converters)
         meta = stack_frames(metas, joined._meta.index, names)
         typed = joined.map_partitions(
-            _call, as_partition_argument(converter), meta=meta, enforce_metadata=False
+            convert_partition, as_partition_argument(converter), meta=meta, enforce_metadata=False
         )
         if any(map(has_non_numeric_values, metas)):
             return typed
@@ -231,7 +232,3 @@ def _as_block(
     if isinstance(block, CategoricalBlock):
         return replace(block, numbers=block.numbers.astype(dtype, copy=False))
     return block.astype(dtype, copy=False)
-
-
-def _call(part: Any, converter: Callable[[Any], Any]) -> Any:
-    return converter(part)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -110,7 +111,7 @@ class CategoryCounts:
         """Number of rows in ``counts``."""
         return int(self.counts.sum())
 
-    @property
+    @cached_property
     def n_distinct(self) -> int:
         """Number of distinct values, which may be an estimate if some rows are uncounted."""
         if not self.n_uncounted:

@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import dates
+from dask_dml._data.columns.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._data.columns.dates import DAY_OF_MONTH, DAYS, TREND, TrainingPeriod
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.dtypes import (
@@ -35,7 +36,9 @@ from dask_dml._data.dtypes import (
     Column,
     as_list,
     category_name,
+    look_up_names,
     plain_name,
+    read_categories,
     read_codes,
     read_floats,
     read_times,
@@ -46,6 +49,7 @@ from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
     import pandas as pd
+    import pyarrow as pa
 
 # The arrays that an encoder produces. `Numbers` holds numeric features, shape (n_rows, n_numbers).
 # `Codes` holds category codes, shape (n_rows, n_groups). `RowMask` has one boolean per row.
@@ -228,22 +232,79 @@ class CategoryEncoder:
         plain = [plain_name(name) for name in self.categories]
         counts = Counter(plain)
         of_plain = {name: code for code, name in enumerate(plain) if counts[name] == 1}
-        missing = self._codes.get(MISSING, self._codes.get(OTHER, NO_CATEGORY))
         # Boolean columns are recorded as the categories "0" and "1" during `fit`, so the spellings
         # "False" and "True" must get the same codes.
         flags = {str(bool(n)): of_plain[str(n)] for n in (0, 1) if str(n) in of_plain}
-        return dict.fromkeys(MISSING_MARKS, missing) | flags | of_plain | self._codes
+        return dict.fromkeys(MISSING_MARKS, self._missing_code) | flags | of_plain | self._codes
+
+    @property
+    def _other_code(self) -> int:
+        return self._codes.get(OTHER, NO_CATEGORY)
+
+    @property
+    def _missing_code(self) -> int:
+        return self._codes.get(MISSING, self._other_code)
+
+    def encode_names(self, names: pa.LargeStringArray) -> Codes:
+        """Return the code of each name, followed by the code of a missing value."""
+        codes = look_up_names(names, self._codes_by_spelling, self._other_code)
+        return np.append(codes, np.int32(self._missing_code))
+
+    def is_unnamed(self, codes: Codes) -> RowMask:
+        """Return which codes stand for none of the ``categories``."""
+        return (codes < 0) | (codes >= len(self.categories))
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
-        other = self._codes.get(OTHER, NO_CATEGORY)
-        missing = self._codes.get(MISSING, other)
-        encoded = read_codes(values, self._codes_by_spelling, other, missing)
+        encoded = read_codes(values, self._codes_by_spelling, self._other_code, self._missing_code)
         if self.is_dense:
             numbers[:] = encoded[:, None] == np.arange(len(self.categories))
             numbers[encoded == NO_CATEGORY] = np.nan
         else:
             codes[:, 0] = encoded
-        return (encoded < 0) | (encoded >= len(self.categories))
+        return self.is_unnamed(encoded)
+
+
+@dataclass(frozen=True)
+class HighCardinalityEncoder:
+    """Looks up numeric features for a column's categories, and encodes the ``frequent`` as codes.
+
+    ``kind`` says what the features are: "target mean" or "frequency".
+    """
+
+    column: str
+    kind: str
+    table: CategoryTable
+    frequent: CategoryEncoder | None
+
+    expected: ClassVar[str] = ""
+
+    @property
+    def numbers(self) -> Sequence[str]:
+        return self.table.features
+
+    @property
+    def groups(self) -> Sequence[Sequence[str]]:
+        return () if self.frequent is None else self.frequent.groups
+
+    def encode(
+        self,
+        values: Column,
+        numbers: Numbers,
+        codes: Codes,
+        row_groups: NDArray[np.int64] | None = None,
+    ) -> RowMask:
+        """Encode a column; a table with several folds needs each row's group for cross fitting."""
+        if isinstance(values, list):
+            at = np.array([*map(self.table.locate_value, values)], np.intp)
+            if self.frequent is not None:
+                self.frequent.encode(values, numbers, codes)
+        else:
+            indices, names = read_categories(values)
+            at = np.append(self.table.locate_names(names), MISSING_POSITION).take(indices)
+            if self.frequent is not None:
+                codes[:, 0] = self.frequent.encode_names(names).take(indices)
+        numbers[:] = self.table.get_values(at, row_groups)
+        return at < 0 if self.frequent is None else (at < 0) & self.frequent.is_unnamed(codes[:, 0])
 
 
 @dataclass(frozen=True)
@@ -408,7 +469,9 @@ class WordEncoder:
         return np.array([not text for text in texts], bool)
 
 
-Encoder: TypeAlias = NumberEncoder | CategoryEncoder | TimeEncoder | WordEncoder
+Encoder: TypeAlias = (
+    NumberEncoder | CategoryEncoder | HighCardinalityEncoder | TimeEncoder | WordEncoder
+)
 # A callback that is called after each column is encoded. It receives the encoder, the raw values,
 # and a mask of the rows whose value was missing, unparsable or an unknown category.
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
@@ -569,13 +632,19 @@ class TableEncoder:
                 columns = {
                     name: table.iloc[:, j] for j, name in enumerate(names) if name in self.columns
                 }
-        numbers = np.zeros((n_rows, self.n_numbers), self.dtype)
-        codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32)
+        # The encoders write column by column, which is several times faster in Fortran order.
+        numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
+        codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
+        row_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in names else None
         j = k = 0
         for encoder in self.encoders:
             after_j, after_k = j + len(encoder.numbers), k + len(encoder.groups)
             values = columns[encoder.column]
-            unusable = encoder.encode(values, numbers[:, j:after_j], codes[:, k:after_k])
+            outputs = numbers[:, j:after_j], codes[:, k:after_k]
+            if isinstance(encoder, HighCardinalityEncoder):
+                unusable = encoder.encode(values, *outputs, row_groups)
+            else:
+                unusable = encoder.encode(values, *outputs)
             if inspect is not None:
                 inspect(encoder, values, unusable)
             if isinstance(encoder, TimeEncoder) and (interval := encoder.interval):
@@ -584,7 +653,9 @@ class TableEncoder:
             j, k = after_j, after_k
         for group, pair in enumerate(self.pairs, start=k):
             codes[:, group] = pair.encode(codes)
-        return NamedBlock(numbers, codes, self.sizes, self.names)
+        return NamedBlock(
+            np.ascontiguousarray(numbers), np.ascontiguousarray(codes), self.sizes, self.names
+        )
 
     def check_columns(self, columns: Iterable[Any]) -> None:
         """Raise DataError if required columns are missing, and suggest a close match."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from numbers import Real
+from operator import call
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,9 +24,11 @@ from dask.delayed import delayed
 
 from dask_dml._data.columns import parse_text
 from dask_dml._data.columns.encoders import (
+    GROUP_COLUMN,
     CategoryEncoder,
     Encoder,
     FrameEncoder,
+    HighCardinalityEncoder,
     NamedBlock,
     NumberEncoder,
     RowMask,
@@ -36,7 +39,7 @@ from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, Numb
 from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary
 from dask_dml._data.columns.summarise import release_unused_memory
-from dask_dml._data.compute import run
+from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame, map_partitions
 from dask_dml._data.dtypes import ANY_FORM, Column, as_text, is_missing_value, plain_column
 from dask_dml._data.io.notation import Notation
@@ -110,7 +113,8 @@ def learn_schema(
 def _learn_column(
     encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
 ) -> ColumnSchema:
-    categories = encoder.categories if isinstance(encoder, CategoryEncoder) else ()
+    one_hot = encoder.frequent if isinstance(encoder, HighCardinalityEncoder) else encoder
+    categories = one_hot.categories if isinstance(one_hot, CategoryEncoder) else ()
     n_missing = column.n_missing + column.name_counts.count_rows(
         MISSING_MARKS.difference(categories)
     )
@@ -386,10 +390,14 @@ def encode_table(
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
-    table = table[[name for name in table.columns if str(name) in encoder.columns]]
+    used = {*encoder.columns, GROUP_COLUMN}
+    table = table[[name for name in table.columns if str(name) in used]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
-        inspect = delayed(partial(_inspect_partition, encoder, check), pure=False)
+        inspect = partial(
+            delayed(call, pure=False),
+            sent_once_if_large(partial(_inspect_partition, encoder, check)),
+        )
         warn_of_columns(check.judge(run([*map(inspect, table.to_delayed())], is_local=False)))
     elif check is not None:
         collected = PartitionFindings(check.judge)
@@ -401,7 +409,13 @@ def encode_table(
     has_codes = bool(encoder.sizes)
     return EncodedRows.of_frame(
         FrameEncoding(
-            table, encode, encoder.names, encoder.dtype, nbytes, lengths, has_codes=has_codes
+            table,
+            sent_once_if_large(encode),
+            encoder.names,
+            encoder.dtype,
+            nbytes,
+            lengths,
+            has_codes=has_codes,
         )
     )
 

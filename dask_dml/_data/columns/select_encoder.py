@@ -13,10 +13,11 @@ import pandas as pd
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from dask_dml._data.columns import encoders, parse_text
+from dask_dml._data.columns import encoders, high_cardinality, parse_text
 from dask_dml._data.columns.category_counts import CategoryCounts
 from dask_dml._data.columns.dates import DAY_OF_MONTH, TrainingPeriod
 from dask_dml._data.columns.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
+from dask_dml._data.columns.high_cardinality import PackedNames, TargetMeans
 from dask_dml._data.columns.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.summaries import Calendar, ColumnSummary, TableSummary
 from dask_dml._data.dtypes import ANY_FORM, NEARLY_ALL, as_text, category_name, read_floats
@@ -47,8 +48,17 @@ _MIN_CORRELATION = 0.5
 # At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
 # would take twice the memory.
 _MAX_MISSING_INDICATORS = 100
-# A column is dropped if its frequent categories cover less than this fraction of its values.
+# One-hot features are of no use if their categories cover less than this fraction of the values.
 _MIN_COVERAGE = 0.05
+# Values are ids if there are at least this many distinct ones for each row.
+_NEARLY_UNIQUE = 0.95
+# A column has high cardinality if it has more categories than fit in a byte, or if at least
+# `_MANY_RARE` rare ones make up `_RARE_FRACTION` of its values.
+_MANY_CATEGORIES = 255
+_MANY_RARE = 50
+_RARE_FRACTION = 0.2
+# In such a column, a category with this fraction of the rows gets its own feature in any case.
+_DOMINANT_FRACTION = 0.01
 # A categorical column counts as free text if its rare values are mostly distinct, have several
 # words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
 # option, such a column is either hashed or reported in a warning.
@@ -57,7 +67,10 @@ _FREE_TEXT_FRACTION = 0.2
 
 @dataclass(frozen=True)
 class EncoderOptions:
-    """The parameters of `TableVectorizer` that affect the choice of encoders."""
+    """The parameters of `TableVectorizer` that affect the choice of encoders.
+
+    ``adapts_frequency`` allows a higher ``min_frequency`` for columns that have target means.
+    """
 
     min_frequency: int
     max_categories: int
@@ -65,6 +78,7 @@ class EncoderOptions:
     for_trees: bool
     splines: bool = False
     interactions: bool = False
+    adapts_frequency: bool = False
 
 
 @dataclass(frozen=True)
@@ -73,12 +87,18 @@ class EncoderChoice:
 
     ``unread`` is a warning message about training values that the encoder ignores, for example
     because they cannot be parsed. It is "" if there are none.
+
+    The last two fields belong to a `HighCardinalityEncoder`, and are kept apart because workers
+    need neither. ``table_names`` names the categories of its table, unless they are too many to
+    export. ``target_means`` serves for cross fitting, and is discarded after `fit`.
     """
 
     column: str
     encoder: Encoder | None
     reason: str
     unread: str = ""
+    table_names: PackedNames | None = None
+    target_means: TargetMeans | None = None
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
@@ -427,19 +447,84 @@ def _choose_categories(
         return EncoderChoice(
             name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
         )
-    if n_known - n_other < _MIN_COVERAGE * n_known:
+    n_rare = counts.n_distinct - len(kept)
+    is_covered = n_known - n_other >= _MIN_COVERAGE * n_known
+    if not (is_covered or column.is_categorical) and n_rare >= _NEARLY_UNIQUE * n_other:
         id_reason = f"an id: nearly every row has its own value, such as {example!r}"
         text_reason = "free text; text='hash' turns its words into features"
         return EncoderChoice(name, None, text_reason if has_words else id_reason)
-    encoder = encoders.CategoryEncoder(name, sorted(kept, key=_rank), n_other > 0, n_missing > 0)
-    reason = f"{len(kept):,} categories"
-    if n_other:
-        reason += (
-            f"; {counts.n_distinct - len(kept):,} rare ones, with {n_other:,} rows, are 'other'"
-        )
     unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
     unread = f"{unread}; text='hash' turns them into features" if has_free_text else ""
-    return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+    are_rare_repeated = n_rare < _NEARLY_UNIQUE * n_other
+    n_repeated = len(kept) + (n_rare if are_rare_repeated else 0)
+    has_many_rare = n_repeated - len(kept) >= _MANY_RARE and n_other >= _RARE_FRACTION * n_known
+    frequent = {each: common[each] for each in kept}
+    if n_repeated > _MANY_CATEGORIES or has_many_rare or not is_covered:
+        choice = _choose_high_cardinality(name, column, n_known, frequent, options)
+    else:
+        choice = _choose_one_hot(name, column, n_known, frequent)
+    reason = _reason(choice.reason, {"missing": n_missing})
+    if counts.n_uncounted:
+        reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
+    return replace(choice, reason=reason, unread=unread)
+
+
+def _make_one_hot(
+    name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
+) -> encoders.CategoryEncoder:
+    has_other = sum(frequent.values()) < n_known
+    return encoders.CategoryEncoder(
+        name, sorted(frequent, key=_rank), has_other, column.n_missing > 0
+    )
+
+
+def _choose_one_hot(
+    name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
+) -> EncoderChoice:
+    reason = f"{len(frequent):,} categories"
+    if n_other := n_known - sum(frequent.values()):
+        n_rare = column.categories.n_distinct - len(frequent)
+        reason += f"; {n_rare:,} rare ones, with {n_other:,} rows, are 'other'"
+    return EncoderChoice(name, _make_one_hot(name, column, n_known, frequent), reason)
+
+
+def _choose_high_cardinality(
+    name: str,
+    column: ColumnSummary,
+    n_known: int,
+    frequent: Mapping[str, int],
+    options: EncoderOptions,
+) -> EncoderChoice:
+    counts = column.categories
+    has_target = counts.target is not None and counts.target.matrix.nnz > 0
+    if has_target and options.adapts_frequency:
+        # A coefficient for fewer rows would fit more noise than effect. Trees lose nothing by
+        # splitting on the target mean, and overfit when they choose sets of many categories.
+        min_rows = _DOMINANT_FRACTION * n_known
+        if not options.for_trees:
+            min_rows = min(min_rows, high_cardinality.measure_smoothing(counts))
+        frequent = {each: n_rows for each, n_rows in frequent.items() if n_rows >= min_rows}
+    if sum(frequent.values()) == n_known:
+        return _choose_one_hot(name, column, n_known, frequent)
+    # Next to a category's own coefficient, its cross-fitted mean would only tell the folds apart.
+    excluded = [] if options.for_trees else [*frequent]
+    means = None
+    if has_target:
+        means, names = high_cardinality.fit_target_means(name, counts, excluded, options.for_trees)
+        table = means.tabulate([None])
+    else:
+        table, names = high_cardinality.fit_frequencies(name, counts, excluded, options.for_trees)
+    needs_codes = bool(frequent) or (column.n_missing > 0 and not options.for_trees)
+    encoder = encoders.HighCardinalityEncoder(
+        column=name,
+        kind="target mean" if has_target else "frequency",
+        table=table,
+        frequent=_make_one_hot(name, column, n_known, frequent) if needs_codes else None,
+    )
+    about = "about " if counts.n_uncounted else ""
+    reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
+    reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
+    return EncoderChoice(name, encoder, reason, table_names=names, target_means=means)
 
 
 def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:

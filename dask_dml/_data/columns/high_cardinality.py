@@ -1,0 +1,183 @@
+"""Fits the numeric features of a column that has too many categories for one-hot encoding.
+
+With a target, they are the cross-fitted target means of `TargetEncoder`. Without one, the feature
+is the category's frequency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._data.columns.category_counts import CategoryCounts
+from dask_dml._data.columns.category_keys import ABSENT, Keys, get_buffers, locate_keys
+from dask_dml._data.columns.category_table import MISSING_POSITION, CategoryTable, hash_respelled
+from dask_dml._data.columns.target_sums import (
+    TargetSums,
+    estimate_smoothing,
+    select_training_groups,
+    shrink_means,
+)
+from dask_dml._data.dtypes import category_name
+from dask_dml._utils.typing import Array
+
+N_FOLDS = 5
+# At most this many classes get a feature each. A numeric target with more values is continuous.
+MAX_CLASSES = 10
+# A table of up to this many categories keeps their names, and so can be exported.
+MAX_EXPORTED_CATEGORIES = 50_000
+# Beyond the `_ALWAYS_KEPT` most frequent categories, those whose own mean would have less than this
+# weight are left out of the table. They would hardly differ from unseen ones.
+_MIN_WEIGHT = 0.05
+_ALWAYS_KEPT = 10_000
+# A table has at most this many values for each fold, which limits it if there are many classes.
+_MAX_VALUES = 2**20
+
+
+@dataclass(frozen=True, eq=False)
+class PackedNames:
+    """Strings as two arrays, which can be saved: their UTF-8 bytes, and the offsets into these."""
+
+    data: NDArray[np.uint8]
+    offsets: NDArray[np.int64]
+
+    def unpack(self) -> list[str]:
+        """Return the strings."""
+        data = self.data.tobytes()
+        return [data[start:stop].decode() for start, stop in pairwise(self.offsets.tolist())]
+
+
+@dataclass(frozen=True, eq=False)
+class TargetMeans:
+    """All that is needed to compute a column's `CategoryTable` of target means, for any folds.
+
+    - ``sums``: a set for each key, and a last one for the rows that only count towards the prior.
+    - ``labels``, ``smoothing``: for each feature, its class (None for a continuous target) and the
+      weight of the prior, in rows.
+    - ``is_plain``: whether the features are the means themselves, with NaN for missing values.
+      Otherwise they are standardized, and missing values become 0.
+    """
+
+    features: Sequence[str]
+    keys: Keys
+    sums: TargetSums
+    labels: Sequence[object]
+    smoothing: Sequence[float]
+    is_plain: bool
+
+    def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
+        """Compute the means from the rows outside each fold; for None, from all rows."""
+        values = np.zeros((len(folds), len(self.keys) + 2, len(self.labels)), np.float32)
+        for j, (label, smooth) in enumerate(zip(self.labels, self.smoothing, strict=True)):
+            moments = self.sums.compute_moments(label)
+            means, prior = shrink_means(moments, smooth)
+            scale = (
+                1.0 if self.is_plain else _compute_scale(means[:-1] - prior, moments.weight[:-1])
+            )
+            for i, fold in enumerate(folds):
+                outside = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
+                means, fold_prior = shrink_means(outside, smooth)
+                # A fold's prior is low where its own targets are high, so it must not show.
+                values[i, :-2, j] = (means[:-1] - fold_prior) / scale
+            if self.is_plain:
+                values[:, :, j] += prior
+                values[:, MISSING_POSITION, j] = np.nan
+        return CategoryTable(self.features, self.keys, values)
+
+
+def measure_smoothing(counts: CategoryCounts) -> float:
+    """Return how many rows a category needs before its mean target tells more than the prior."""
+    assert counts.target is not None
+    sums = counts.target.take(_select_repeated(counts, np.arange(len(counts))))
+    return min(estimate_smoothing(sums.compute_moments(label)) for label in _choose_labels(sums))
+
+
+def _select_repeated(counts: CategoryCounts, among: NDArray[np.intp]) -> NDArray[np.intp]:
+    return among[counts.counts[among] > 1]
+
+
+def fit_target_means(
+    column: str, counts: CategoryCounts, excluded: Sequence[str], is_plain: bool
+) -> tuple[TargetMeans, PackedNames | None]:
+    """Fit the target means of a column's categories, apart from the ``excluded`` ones."""
+    assert counts.target is not None
+    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    labels = _choose_labels(counts.target)
+    repeated = counts.target.take(_select_repeated(counts, included))
+    smoothing = [estimate_smoothing(repeated.compute_moments(label)) for label in labels]
+    has_weight = counts.counts >= _MIN_WEIGHT * min(smoothing)
+    n_kept = np.clip(np.count_nonzero(has_weight), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
+    kept, keys = _arrange(counts, included[counts.select_frequent(int(n_kept))[included]])
+
+    prior_only = len(kept)
+    destinations = np.full(len(counts) + 2, prior_only + 1)
+    destinations[np.append(included, len(counts))] = prior_only
+    destinations[kept] = np.arange(len(kept))
+    sums = counts.target.pool(destinations, prior_only + 2).take(np.arange(prior_only + 1))
+    statistics = [f"share of {category_name(label)}" for label in labels]
+    features = _name_features(column, statistics if len(labels) > 1 else ["target mean"], is_plain)
+    return TargetMeans(features, keys, sums, labels, smoothing, is_plain), _pack_names(counts, kept)
+
+
+def fit_frequencies(
+    column: str, counts: CategoryCounts, excluded: Sequence[str], is_plain: bool
+) -> tuple[CategoryTable, PackedNames | None]:
+    """Tabulate the number of rows per category; unless ``is_plain``, as a scaled logarithm.
+
+    An unseen category counts as one row, like a training row whose category is its own.
+    """
+    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    kept, keys = _arrange(counts, _select_repeated(counts, included))
+    n_rows = counts.counts[kept]
+    if is_plain:
+        values = np.append(n_rows, [np.nan, 1.0])
+    else:
+        values = np.append(np.log(n_rows) / _compute_scale(np.log(n_rows), n_rows), [0.0, 0.0])
+    features = _name_features(column, ["frequency"], is_plain)
+    table = CategoryTable(features, keys, values.astype(np.float32).reshape(1, -1, 1))
+    return table, _pack_names(counts, kept)
+
+
+def _choose_labels(sums: TargetSums) -> list[object]:
+    if sums.labels is None:
+        return [None]
+    if len(sums.labels) <= 2:
+        return [sums.labels[-1]]
+    largest = np.argsort(-sums.count_labels(), kind="stable")[:MAX_CLASSES]
+    return [*sums.labels[np.sort(largest)]]
+
+
+def _name_features(column: str, statistics: Sequence[str], is_plain: bool) -> list[str]:
+    if is_plain:  # LightGBM rejects feature names that contain a colon, and changes spaces.
+        return [f"{column}.{each.replace(' ', '_')}" for each in statistics]
+    return [f"{column}: {each}" for each in statistics]
+
+
+def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:
+    """Return the root mean square over the rows, or 1 if that is zero."""
+    return float(np.sqrt((n_rows * values**2).sum() / max(n_rows.sum(), 1))) or 1.0
+
+
+def _arrange(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:
+    """Return some categories in the order of their keys in a `CategoryTable`, and these keys.
+
+    A name such as "01067" is filed as "1067" unless that is taken, so that both spellings match.
+    """
+    keys = counts.keys[kept]
+    respelled, plain_keys = hash_respelled(counts.names.take(kept))
+    _, inverse, n_spellings = np.unique(plain_keys, return_inverse=True, return_counts=True)
+    is_free = (n_spellings[inverse] == 1) & (locate_keys(counts.keys, plain_keys) == ABSENT)
+    keys[respelled[is_free]] = plain_keys[is_free]
+    order = np.argsort(keys, kind="stable")
+    return kept[order], keys[order]
+
+
+def _pack_names(counts: CategoryCounts, kept: NDArray[np.intp]) -> PackedNames | None:
+    if len(kept) > MAX_EXPORTED_CATEGORIES:
+        return None
+    data, offsets = get_buffers(counts.names.take(kept))
+    return PackedNames(data.copy(), offsets)
