@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, NamedTuple, Self
@@ -23,7 +23,11 @@ from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
-from dask_dml._data.columns.cross_fitting import with_groups
+from dask_dml._data.columns.cross_fitting import (
+    summarise_by_random_groups,
+    with_random_groups,
+    with_value_groups,
+)
 from dask_dml._data.columns.encoders import (
     FEW_ROWS,
     Encoder,
@@ -45,7 +49,7 @@ from dask_dml._data.columns.schema import (
 )
 from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarise import select_text, summarise_partition, summarise_table
+from dask_dml._data.columns.summarise import has_text_columns, summarise_partition, summarise_table
 from dask_dml._data.conversion import (
     column_names,
     compute_columns,
@@ -74,7 +78,7 @@ class _Training(NamedTuple):
     """What `fit_transform` needs to encode the training rows. ``lengths`` are per partition."""
 
     table: Any
-    y: Any
+    with_groups: Callable[[Any], Any]
     lengths: tuple[int, ...]
     target_means: Mapping[str, TargetMeans]
 
@@ -155,8 +159,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     ``fit(X, y).transform(X)`` differs from ``fit_transform(X, y)`` if there are target means. The
     latter, which a pipeline calls, encodes each row with the targets of the other four of five
-    folds, so that its own target does not leak. The folds are random, and deterministic for a given
-    partitioning. Each of up to 10 classes gets a feature, or only one of two.
+    folds, so that its own target does not leak. A row's fold follows from its values, and so does
+    not depend on the partitions. Only if many rows are identical, a second pass draws the folds at
+    random within each partition. Each of up to 10 classes gets a feature, or only one of two.
 
     Interactions are selected on the same sample. A pair must predict validation rows better than
     the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
@@ -216,12 +221,12 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def fit_transform(self, X: Any, y: Any = None) -> Any:  # type: ignore[override]
         """Fit to a table and return its cross-fitted features; see `fit` and `transform`."""
         with track_call(self) as call:
-            table, y, lengths, target_means = self._learn(X, y)
+            table, with_groups, lengths, target_means = self._learn(X, y)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
             encoder = self._encoder
             if target_means:
-                table = with_groups(table, y, lengths, select_text)
+                table = with_groups(table)
                 encoder = _cross_fit(encoder, target_means)
             # Pass None to skip validation: `_learn` has already warned about unparsable values.
             return encode_table(encoder, table, None, lengths)
@@ -373,6 +378,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             adapts_frequency=self.min_frequency is None,
         )
         choices = choose_encoders(summary, options)
+        with_groups: Callable[[Any], Any] = with_value_groups
+        if any(each.target_means and each.target_means.has_clumped_folds for each in choices):
+            summary = summarise_by_random_groups(table, self._summary_options, y)
+            choices = choose_encoders(summary, options)
+            with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
@@ -394,7 +404,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
-        return _Training(table, y, summary.partitions, target_means)
+        return _Training(table, with_groups, summary.partitions, target_means)
 
     @property
     def _needs_target(self) -> bool:
@@ -402,7 +412,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         """Whether a target is of use for a table with these dtypes, even if none is needed."""
-        return len(select_text(source).columns) > 0
+        return has_text_columns(source)
 
     @property
     def _is_cross_fitted(self) -> bool:

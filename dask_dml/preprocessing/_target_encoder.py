@@ -16,7 +16,7 @@ from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._compat.sklearn import validate_params, with_default_output
-from dask_dml._data.columns.cross_fitting import with_groups
+from dask_dml._data.columns.cross_fitting import with_random_groups
 from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
@@ -154,7 +154,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         encoders = [copy(plain)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
         encoding = replace(
             table,
-            frame=with_groups(table.frame, y, table.lengths or ()),
+            frame=with_random_groups(table.frame, y, table.lengths or ()),
             converter=bind_converter(partial(_cross_fit, encoders, table.columns), table.converter),
             columns=self._names_out,
             dtype=np.dtype(np.float64),

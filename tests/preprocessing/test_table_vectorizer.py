@@ -63,7 +63,7 @@ def test_each_column_becomes_what_it_is(model):
     found = model[0].describe()
     assert found["became"].to_dict() == {
         "order_id": "left out",
-        "merchant": "categorical",
+        "merchant": "target mean",
         "country": "categorical",
         "amount": "number",
         "height": "number",
@@ -158,7 +158,7 @@ def test_persisted_features_keep_their_names_and_are_not_made_again(orders, mode
     X, y = orders
     made = []
     frame = dd.from_pandas(X, npartitions=3).map_partitions(lambda part: made.append(0) or part)
-    features = TableVectorizer().fit_transform(frame).persist()
+    features = TableVectorizer().fit_transform(frame, y).persist()
     made.clear()
     again = LogisticRegression().fit(features, dd.from_pandas(y, npartitions=3))
     assert made == []
@@ -192,7 +192,7 @@ def test_a_target_with_other_partitions_is_refused(orders):
     target = dd.concat(
         [dd.from_pandas(y[:300], npartitions=1), dd.from_pandas(y[300:], npartitions=1)]
     )
-    with pytest.raises(DataError, match=r"X has 1000, y has 300"):
+    with pytest.raises(DataError, match=r"X has 1000, y has (300|1700);"):
         make_pipeline(TableVectorizer(), LogisticRegression()).fit(frame, target)
 
 

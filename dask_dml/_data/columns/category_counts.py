@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from typing import Any
+from functools import cached_property, reduce
+from operator import add
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from pyarrow import compute
 
 from dask_dml._data.columns.category_keys import ABSENT, Keys, get_buffers, hash_names, locate_keys
+from dask_dml._data.columns.frame_reader import Categories
 from dask_dml._data.columns.target_sums import TargetSums
 
 # The number of distinct values is estimated from this many of the smallest keys, with a standard
@@ -42,26 +43,16 @@ class CategoryCounts:
     evicted_keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
 
     @classmethod
-    def of_rows(
-        cls,
-        codes: NDArray[np.integer[Any]],
-        names: pa.LargeStringArray,
-        keys: Keys,
-        target: TargetSums | None,
-    ) -> CategoryCounts:
-        """Count the result of `read_categories`. ``target`` has a set for each row."""
-        n_categories = len(keys)
+    def of_rows(cls, categories: Categories, target: TargetSums | None) -> CategoryCounts:
+        """Collect the categories of some rows. ``target`` has a set for each row."""
+        codes, names, keys, counts = categories
         order = np.argsort(keys)
-        positions = np.empty(n_categories + 1, np.intp)
-        positions[order] = np.arange(n_categories)
-        positions[-1] = n_categories + 1
-        at = positions.take(codes)
-        return cls(
-            keys=keys[order],
-            names=names.take(order),
-            counts=np.bincount(at, minlength=n_categories)[:n_categories],
-            target=None if target is None else target.pool(at, n_categories + 2),
-        )
+        if target is not None:
+            positions = np.empty(len(keys) + 1, np.int32)
+            positions[order] = np.arange(len(keys))
+            positions[-1] = len(keys) + 1
+            target = target.pool(positions.take(codes), len(keys) + 2)
+        return cls(keys[order], names.take(order), counts[order], target)
 
     @classmethod
     def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
@@ -98,13 +89,13 @@ class CategoryCounts:
     def _add_targets(
         self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
     ) -> TargetSums | None:
-        total = None
-        destinations = []
-        for part, own in ((self, positions[: len(self)]), (other, positions[len(self) :])):
-            if part.target is not None:
-                total = part.target if total is None else total.append(part.target)
-                destinations += [own, np.array([n_categories, n_categories + 1])]
-        return None if total is None else total.pool(np.concatenate(destinations), n_categories + 2)
+        rest = [n_categories, n_categories + 1]
+        terms = [
+            part.target.spread(np.append(own, rest), n_categories + 2)
+            for part, own in zip((self, other), np.split(positions, [len(self)]), strict=True)
+            if part.target is not None
+        ]
+        return reduce(add, terms) if terms else None
 
     @property
     def n_counted(self) -> int:

@@ -1,8 +1,14 @@
-"""Gives the rows of a table the groups for cross fitting that they had in `fit`."""
+"""Gives a table's rows the groups for cross fitting that they had when it was summarised.
+
+The groups go into the column `GROUP_COLUMN`. There are two ways to choose them:
+
+- By the row's values. This does not depend on partitions, but puts identical rows into one group.
+- At random within each partition. This is for tables that have little else than the categories,
+  where the first way would leave no rows of a category in the other folds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -10,23 +16,47 @@ import dask.array as da
 import pandas as pd
 
 from dask_dml._data.columns.encoders import GROUP_COLUMN
-from dask_dml._data.columns.target_sums import group_rows
+from dask_dml._data.columns.frame_reader import FrameReader
+from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
+from dask_dml._data.columns.summarise import PartialSummary, sum_partitions, summarise_partition
+from dask_dml._data.columns.target_sums import group_by_values, group_rows
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.dask_arrays import align_row_chunks
-from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
-
-Selector = Callable[[pd.DataFrame], pd.DataFrame]
+from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, map_partitions
 
 
-def with_groups(frame: Any, y: Any, lengths: tuple[int, ...], select: Selector = unchanged) -> Any:
-    """Return a pandas or Dask DataFrame with each row's group in the column `GROUP_COLUMN`.
+def with_value_groups(frame: Any) -> Any:
+    """Add the groups of `group_by_values` to a pandas or Dask DataFrame."""
+    if is_dask_frame(frame):
+        return map_partitions(partial(_add_value_groups, frame.columns), frame)
+    return _add_value_groups(frame.columns, frame)
 
-    A row's fold is its group modulo the number of folds. ``select`` must pick the columns from
-    which the groups were computed during fitting, and ``lengths`` are those of the partitions.
-    """
-    add_groups = partial(_add_groups, select)
+
+def _add_value_groups(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
+    frame = part[columns]  # The summary has not seen any further columns that a partition may have.
+    return _append_groups(frame, group_by_values(FrameReader(frame).hash_rows()))
+
+
+def summarise_by_random_groups(frame: Any, options: SummaryOptions, y: Any) -> TableSummary:
+    """Like `summarise_table`, but sum the target by the groups of `with_random_groups`."""
+    summarise = partial(_summarise_partition, options, frame.columns)
     if not is_dask_frame(frame):
-        return add_groups(frame, y, 0)
+        return summarise(frame, 0, y).finish()
+    summary: TableSummary = sum_partitions(summarise, frame, y)
+    return summary
+
+
+def _summarise_partition(
+    options: SummaryOptions, columns: pd.Index[Any], part: pd.DataFrame, number: int, y: Any
+) -> PartialSummary:
+    groups = group_rows(part, y, number)
+    return summarise_partition(part, number, options=options, columns=columns, y=y, groups=groups)
+
+
+def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
+    """Add the groups of `group_rows` to a DataFrame whose partitions have these ``lengths``."""
+    if not is_dask_frame(frame):
+        return _add_random_groups(frame, y, 0)
     import dask.dataframe as dd
 
     from dask_dml._compat.dask import per_partition, share_source
@@ -39,11 +69,11 @@ def with_groups(frame: Any, y: Any, lengths: tuple[int, ...], select: Selector =
         y = dd.from_dask_array(align_row_chunks(rows, **lazy_arrays(y=y))["y"])
     numbers = per_partition(range(len(lengths)))
     meta = _append_groups(frame._meta, 0)
-    return frame.map_partitions(add_groups, y, numbers, meta=meta, enforce_metadata=False)
+    return frame.map_partitions(_add_random_groups, y, numbers, meta=meta, enforce_metadata=False)
 
 
-def _add_groups(select: Selector, part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
-    return _append_groups(part, group_rows(select(part), y, number))
+def _add_random_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
+    return _append_groups(part, group_rows(part, y, number))
 
 
 def _append_groups(part: pd.DataFrame, groups: Any) -> pd.DataFrame:

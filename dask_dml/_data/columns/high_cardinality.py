@@ -26,6 +26,8 @@ from dask_dml._data.dtypes import category_name
 from dask_dml._utils.typing import Array
 
 N_FOLDS = 5
+# Two rows of a category may share their fold this often. By chance, they do in 1 of `N_FOLDS`.
+_MAX_CLUMPING = 0.3
 # At most this many classes get a feature each. A numeric target with more values is continuous.
 MAX_CLASSES = 10
 # A table of up to this many categories keeps their names, and so can be exported.
@@ -68,6 +70,12 @@ class TargetMeans:
     labels: Sequence[object]
     smoothing: Sequence[float]
     is_plain: bool
+
+    @property
+    def has_clumped_folds(self) -> bool:
+        """Whether the rows of a category tend to share a fold, which hides them from each other."""
+        sample = np.arange(min(len(self.keys), _ALWAYS_KEPT))  # The order of keys is random.
+        return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
 
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
         """Compute the means from the rows outside each fold; for None, from all rows."""

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
@@ -56,7 +57,7 @@ _NEARLY_UNIQUE = 0.95
 # `_MANY_RARE` rare ones make up `_RARE_FRACTION` of its values.
 _MANY_CATEGORIES = 255
 _MANY_RARE = 50
-_RARE_FRACTION = 0.2
+_RARE_FRACTION = 0.5
 # In such a column, a category with this fraction of the rows gets its own feature in any case.
 _DOMINANT_FRACTION = 0.01
 # A categorical column counts as free text if its rare values are mostly distinct, have several
@@ -416,10 +417,13 @@ def _skewness(sample: NDArray[np.float64]) -> float:
     return float(np.mean(scores * scores * scores))  # `** 3` takes 30 times as long.
 
 
-def _rank(category: str) -> tuple[bool, float, str]:
-    """Sort key that puts numeric categories first, in numeric order, and then text."""
-    number = float(read_floats([category])[0])
-    return (True, 0.0, category) if math.isnan(number) else (False, number, category)
+def _sort_categories(names: list[str]) -> list[str]:
+    """Put numeric categories first, in numeric order, and then text."""
+    text = pa.array(names, pa.large_string())
+    candidates = text.filter(parse_text.may_parse(text)).to_pylist()
+    numbers = zip(read_floats(candidates).tolist(), candidates, strict=True)
+    numeric = [name for _, name in sorted(pair for pair in numbers if not math.isnan(pair[0]))]
+    return [*numeric, *sorted({*names}.difference(numeric))]
 
 
 def _choose_categories(
@@ -474,7 +478,7 @@ def _make_one_hot(
 ) -> encoders.CategoryEncoder:
     has_other = sum(frequent.values()) < n_known
     return encoders.CategoryEncoder(
-        name, sorted(frequent, key=_rank), has_other, column.n_missing > 0
+        name, _sort_categories([*frequent]), has_other, column.n_missing > 0
     )
 
 

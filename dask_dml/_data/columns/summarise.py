@@ -7,7 +7,7 @@ reduction as they are, until they make a *batch* that is worth that cost.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
@@ -25,7 +25,7 @@ from pyarrow import compute
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import parse_text, target_sums
 from dask_dml._data.columns.category_counts import CategoryCounts
-from dask_dml._data.columns.category_keys import Keys, hash_names
+from dask_dml._data.columns.frame_reader import Categories, FrameReader
 from dask_dml._data.columns.number_summary import NumberSummary
 from dask_dml._data.columns.summaries import (
     Calendar,
@@ -43,22 +43,16 @@ from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dtypes import (
     CATEGORY,
     NUMBER,
-    R_MISSING_INTEGER,
     TIME,
-    kind_of,
     plain_column,
-    read_categories,
     read_floats,
     read_times,
     type_of,
 )
 from dask_dml._matrix.sampling import rank_rows
-from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 _BATCH_BYTES = 2**24
-# Numeric columns are summarised in tiles of about this many values, which stay in the CPU cache.
-_TILE_VALUES = 2**17
 _DEFAULT_OPTIONS = SummaryOptions()
 
 
@@ -112,9 +106,9 @@ def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
     return part[np.all([column.notna() for column in columns], axis=0)]
 
 
-def select_text(frame: pd.DataFrame) -> pd.DataFrame:
-    """Select the columns whose dtype can hold text or categories."""
-    return frame.iloc[:, [j for j, dtype in enumerate(frame.dtypes) if _may_hold_text(dtype)]]
+def has_text_columns(frame: pd.DataFrame) -> bool:
+    """Whether the dtype of any column can hold text or categories."""
+    return any(map(_may_hold_text, frame.dtypes))
 
 
 def _may_hold_text(dtype: Any) -> bool:
@@ -189,8 +183,7 @@ def summarise_partition(
 
     - ``columns``: the columns to summarise, in order. The default is all columns.
     - ``y``: the target. If it is given, categories get target sums.
-    - ``groups``: each row's group for cross fitting. The default is the result of `group_rows` for
-      the columns of `select_text`.
+    - ``groups``: each row's group for cross fitting. The default is `group_by_values`.
     """
     if columns is not None and not frame.columns.equals(columns):
         if absent := [name for name in columns if name not in frame.columns]:
@@ -254,167 +247,93 @@ def _number_rows(index: pd.Index[Any], partition: int) -> NDArray[np.int64]:
 # -- the summary of a batch -----------------------------------------------------------------------
 
 
-class _Categories(NamedTuple):
-    """The result of `read_categories`, and the key of each name."""
-
-    codes: NDArray[np.int32]
-    names: pa.LargeStringArray
-    keys: Keys
-
-
 def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> TableSummary:
     frame = _concatenate(batch)
-    names = tuple(map(str, frame.columns.tolist()))
+    reader = FrameReader(frame)
+    names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
     ranks = rank_rows(np.concatenate([_number_rows(p.frame.index, p.number) for p in batch]))
     sampled = draw_rows(ranks, len(names))
-    reader = _BatchReader(frame, sampled)
-    numeric = reader.summarise_numbers()
 
-    text = [j for j in reader.others if _may_hold_text(reader.dtypes[j])]
-    counted = [j for j, name in enumerate(names) if name in options.counted]
-    categorical = [j for j, kind in reader.kinds.items() if kind == CATEGORY]
     target = None
     sampled_rows = None
     if targets := [part.y for part in batch if part.y is not None]:
-        y = np.concatenate([*filter(len, targets)] or targets)
-        groups = _group_rows(batch, partial(reader.hash_rows, text)) % options.n_groups
-        target = TargetSums.of_rows(y, groups, options.max_classes)
+        y = np.concatenate([*filter(len, targets)] or targets)  # An empty one may have any dtype.
+        given = [part.groups for part in batch if part.groups is not None]
+        groups = np.concatenate(given) if given else target_sums.group_by_values(reader.hash_rows())
+        target = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
             sampled_rows = frame.iloc[sampled].set_axis(y[sampled])
 
-    non_numeric = {
-        names[j]: reader.summarise_times(j) for j, kind in reader.kinds.items() if kind == TIME
-    }
-    for j in sorted({*categorical, *counted}):
-        categories = reader.pop_categories(j)
-        own = non_numeric.get(names[j], NonNumericSummary())
-        if isinstance(reader.dtypes[j], pd.CategoricalDtype):
-            own = NonNumericSummary(is_categorical=True)
-        elif reader.kinds.get(j) == CATEGORY:
-            own = _summarise_text(categories, sampled)
-        non_numeric[names[j]] = replace(own, categories=CategoryCounts.of_rows(*categories, target))
+    n_missing = np.zeros(len(names), np.int64)
+    is_complete = np.ones(len(frame), bool)
+    tiles = []
+    for columns, values in reader.read_numbers():
+        tiles.append(NumberSummary.of_values(columns, values, sampled))
+        n_missing[columns] = tiles[-1].statistics.missing
+        if n_missing[columns].any():
+            is_complete &= ~np.isnan(values).any(axis=0)
+
+    non_numeric = {}
+    for j, (name, kind) in enumerate(zip(names, reader.kinds, strict=True)):
+        is_counted = name in options.counted
+        if kind == NUMBER and not is_counted:
+            continue
+        is_missing = np.asarray(reader.read_series(j).array.isna())
+        n_missing[j] = np.count_nonzero(is_missing)
+        is_complete &= ~is_missing
+        non_numeric[name] = _summarise_formats(reader, j, sampled)
+        if kind == CATEGORY or is_counted:
+            counts = CategoryCounts.of_rows(reader.read_categories(j), target)
+            non_numeric[name] = replace(non_numeric[name], categories=counts)
+            reader.release(j)
     evict_rare_categories(non_numeric, options)
 
-    are_complete = np.split(reader.is_complete, np.cumsum(lengths[:-1], dtype=np.intp))
+    are_complete = np.split(is_complete, np.cumsum(lengths[:-1], dtype=np.intp))
     return TableSummary(
         options=options,
         partitions=lengths,
         complete=tuple(int(np.count_nonzero(each)) for each in are_complete),
         names=names,
-        types=np.where(reader.n_missing == len(frame), "", reader.types),
-        n_missing=reader.n_missing,
-        numeric=numeric,
+        types=np.where(n_missing == len(frame), "", reader.types),
+        n_missing=n_missing,
+        numeric=NumberSummary.side_by_side(tiles),
         non_numeric=non_numeric,
         ranks=ranks[sampled],
         sampled_rows=sampled_rows,
     )
 
 
-def _group_rows(batch: Sequence[_Partition], hash_rows: Callable[[], Keys]) -> NDArray[np.int64]:
-    if given := [part.groups for part in batch if part.groups is not None]:
-        return np.concatenate(given)
-    ends = np.cumsum([len(part.frame) for part in batch])
-    groups = [
-        target_sums.group_hashed_rows(hashes, np.asarray(part.y), part.number)
-        for part, hashes in zip(batch, np.split(hash_rows(), ends[:-1]), strict=True)
-    ]
-    return np.concatenate(groups)
+def _summarise_formats(reader: FrameReader, j: int, sampled: NDArray[np.intp]) -> NonNumericSummary:
+    """Summarise a column's times or text, without counting its categories."""
+    column = reader.read_series(j)
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        return NonNumericSummary(is_categorical=True)
+    if reader.kinds[j] == CATEGORY:
+        return _summarise_text(reader.read_categories(j), sampled)
+    if reader.kinds[j] == TIME and column.notna().any():
+        return _summarise_times(column, sampled)
+    return NonNumericSummary()
 
 
-class _BatchReader:
-    """Reads the columns of a frame, and records their types and missing values.
-
-    Columns of NumPy numbers are read many at a time. Only the ``others`` become a Series each.
-    """
-
-    def __init__(self, frame: pd.DataFrame, sampled: NDArray[np.intp]) -> None:
-        self._frame = frame
-        self._sampled = sampled
-        self._categories: dict[int, _Categories] = {}
-        self.dtypes: list[Any] = frame.dtypes.tolist()
-        plain_types = {
-            dtype: type_of(pd.Series(dtype=dtype))
-            for dtype in {dtype for dtype in self.dtypes if dtype.kind in "biuf"}
-            if isinstance(dtype, np.dtype)
-        }
-        self.types = np.array([*map(plain_types.get, self.dtypes)], object)
-        self.others: dict[int, pd.Series[Any]] = {}
-        self.kinds: dict[int, str] = {}
-        self.n_missing = np.zeros(frame.shape[1], np.int64)
-        self.is_complete = np.ones(len(frame), bool)
-        for j in np.flatnonzero(pd.isna(self.types)).tolist():
-            column = plain_column(frame.iloc[:, j])
-            is_missing = np.asarray(column.array.isna())
-            self.others[j] = column
-            self.types[j] = type_of(column)
-            self.kinds[j] = kind_of(column)
-            self.n_missing[j] = np.count_nonzero(is_missing)
-            self.is_complete &= ~is_missing
-
-    def summarise_numbers(self) -> NumberSummary:
-        is_numeric = np.ones(len(self.dtypes), bool)
-        is_numeric[[j for j, kind in self.kinds.items() if kind != NUMBER]] = False
-        columns = np.flatnonzero(is_numeric)
-        width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
-        arrays = column_arrays(self._frame)
-        summaries = []
-        for tile in np.split(columns, range(width, len(columns), width)):
-            values = self._read_numbers(arrays, tile)
-            summary = NumberSummary.of_values(tile, values, self._sampled)
-            self.n_missing[tile] = summary.statistics.missing
-            if summary.statistics.missing.any():
-                self.is_complete &= ~np.isnan(values).any(axis=0)
-            summaries.append(summary)
-        return NumberSummary.side_by_side(summaries)
-
-    def _read_numbers(self, arrays: Sequence[Any], columns: NDArray[np.intp]) -> Array:
-        values = np.empty((len(columns), len(self._frame)))
-        for row, j in zip(values, columns.tolist(), strict=True):
-            row[:] = read_floats(self.others[j]) if j in self.others else arrays[j]
-        # Whether this value is missing depends on the dtype of its column.
-        for index in np.flatnonzero((values == R_MISSING_INTEGER).any(axis=1)):
-            column = plain_column(self._frame.iloc[:, columns[index]])
-            values[index] = read_floats(column)
-            self.types[columns[index]] = type_of(column)
-        return values
-
-    def summarise_times(self, j: int) -> NonNumericSummary:
-        column = self.others[j]
-        if self.n_missing[j] == len(column):
-            return NonNumericSummary()
-        zone = getattr(column.dtype, "tz", None)
-        if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
-            zone = "UTC"
-        zone = None if zone is None else str(zone)
-        times = read_times(column, zone)
-        cells = SampledCells(np.arange(len(self._sampled)), pa.array(times[self._sampled]))
-        return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)
-
-    def hash_rows(self, columns: Sequence[int]) -> Keys:
-        """Hash text columns as `group_rows` does, and keep their categories for counting."""
-        self._categories = {j: self.pop_categories(j) for j in columns}
-        cells = (target_sums.spread_keys(c.keys, c.codes) for c in self._categories.values())
-        return target_sums.hash_rows(cells, len(self._frame))
-
-    def pop_categories(self, j: int) -> _Categories:
-        if j in self._categories:
-            return self._categories.pop(j)
-        column = self.others[j] if j in self.others else plain_column(self._frame.iloc[:, j])
-        codes, names = read_categories(column)
-        return _Categories(codes, names, hash_names(names))
+def _summarise_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNumericSummary:
+    zone = getattr(column.dtype, "tz", None)
+    if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
+        zone = "UTC"
+    zone = None if zone is None else str(zone)
+    times = read_times(column, zone)
+    cells = SampledCells(np.arange(len(sampled)), pa.array(times[sampled]))
+    return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)
 
 
-def _summarise_text(categories: _Categories, sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarise_text(categories: Categories, sampled: NDArray[np.intp]) -> NonNumericSummary:
     """Count the formats of a text column, and sample what may be numbers or times."""
-    codes, names, _ = categories
+    codes, names, _, counts = categories
     may_parse = parse_text.may_parse(names)
     if not may_parse.any():
-        n_known = int(np.count_nonzero(codes >= 0))
-        return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=n_known))
-    counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
+        return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
     text = parse_text.summarise_text(names.filter(may_parse), counts[may_parse])
-    text.n_uncounted += int(counts[~may_parse].sum())
+    text.n_uncounted += int(counts.sum() - counts[may_parse].sum())
     sampled_codes = codes[sampled]
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
     cells = SampledCells(rows, names.take(sampled_codes[rows]))

@@ -1,13 +1,13 @@
 """Target statistics per category: the target encoding of `TargetEncoder` and `TableVectorizer`.
 
-For cross fitting, each row is assigned at random to one of `N_GROUPS` groups, and the statistics
+For cross fitting, each row is assigned to one of `N_GROUPS` groups, and the statistics
 are kept for each group. A fold is a union of groups, so one pass gives the encodings of all folds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
@@ -15,8 +15,9 @@ import pandas as pd
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._data.columns.category_keys import Keys, hash_names, scramble
-from dask_dml._data.dtypes import plain_column, plain_values, read_categories
+from dask_dml._data.columns.category_keys import Keys
+from dask_dml._data.columns.frame_reader import FrameReader
+from dask_dml._data.dtypes import plain_values
 from dask_dml._matrix.operations import Csr
 from dask_dml._matrix.statistics import Moments
 from dask_dml._utils.typing import Array
@@ -80,18 +81,33 @@ class TargetSums:
 
     def pool(self, destinations: NDArray[np.integer[Any]], n_sets: int) -> TargetSums:
         """Merge the sets into ``n_sets`` new ones; set i goes into ``destinations[i]``."""
-        n_old = len(destinations)
-        ones = np.ones(n_old, self.matrix.dtype)
-        structure = destinations.astype(np.int32), np.arange(n_old + 1, dtype=np.int32)
-        membership = scipy.sparse.csc_array((ones, *structure), (n_sets, n_old))
-        return replace(self, matrix=membership.tocsr() @ self.matrix)
+        columns = self._by_column
+        rows = destinations.astype(np.int32, copy=False).take(columns.indices)
+        moved = scipy.sparse.csc_array(
+            (columns.data, rows, columns.indptr), (n_sets, columns.shape[1])
+        )
+        matrix = moved.tocsr()  # a counting sort, after which equal cells are adjacent
+        matrix.has_sorted_indices = True
+        matrix.sum_duplicates()
+        return replace(self, matrix=matrix.copy())  # The copy frees the room of the duplicates.
+
+    @cached_property
+    def _by_column(self) -> scipy.sparse.csc_array:
+        return self.matrix.tocsc()
+
+    def spread(self, positions: NDArray[np.intp], n_sets: int) -> TargetSums:
+        """Move the sets to increasing ``positions`` among ``n_sets``; the others are empty."""
+        lengths = np.zeros(n_sets + 1, np.int32)
+        lengths[1:][positions] = np.diff(self.matrix.indptr)
+        content = self.matrix.data, self.matrix.indices, np.cumsum(lengths, dtype=np.int32)
+        return replace(self, matrix=scipy.sparse.csr_array(content, (n_sets, self.matrix.shape[1])))
 
     def take(self, sets: NDArray[np.intp]) -> TargetSums:
         """Select some of the sets."""
         return replace(self, matrix=self.matrix[sets])
 
-    def append(self, other: TargetSums) -> TargetSums:
-        """Return our sets followed by those of ``other``, which may have seen other labels."""
+    def __add__(self, other: TargetSums) -> TargetSums:
+        """Add the sums set by set. The two may have seen different labels."""
         if self.labels is None or other.labels is None:
             shift = self.shift if self.labels is None else other.shift
             parts = [each._as_continuous(shift) for each in (self, other)]
@@ -102,8 +118,8 @@ class TargetSums:
                 parts = [each._with_labels(labels) for each in (self, other)]
             else:
                 parts = [each._as_continuous(float(labels.mean())) for each in (self, other)]
-        matrix = scipy.sparse.vstack([each.matrix for each in parts], format="csr")
-        return replace(parts[0], matrix=matrix)
+        # SciPy leaves room for the entries of both terms, which the copy gives back.
+        return replace(parts[0], matrix=(parts[0].matrix + parts[1].matrix).copy())
 
     def _with_labels(self, labels: NDArray[Any]) -> TargetSums:
         assert self.labels is not None
@@ -129,6 +145,17 @@ class TargetSums:
         """Return the number of rows of each label."""
         by_group = np.bincount(self.matrix.indices, self.matrix.data, self.matrix.shape[1])
         return np.asarray(by_group.reshape(-1, N_GROUPS).sum(axis=1), np.int64)
+
+    def measure_clumping(self) -> float:
+        """Return the chance that two rows of a set share their group, averaged over the sets."""
+        is_count = np.eye(3)[0] if self.labels is None else np.ones(len(self.labels))
+        by_group = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
+        n_rows = by_group.sum(axis=1)
+        n_pairs = n_rows * (n_rows - 1)
+        n_together = (by_group * (by_group - 1)).sum(axis=1)
+        return float(
+            (n_together / np.maximum(n_pairs, 1)).sum() / max(np.count_nonzero(n_pairs), 1)
+        )
 
     def compute_moments(self, label: object, groups: NDArray[np.bool_] = _ALL_GROUPS) -> Moments:
         """Return each set's moments of ``y == label``, or of y itself if ``label`` is None.
@@ -217,6 +244,11 @@ def select_training_groups(fold: int | None, n_folds: int) -> NDArray[np.bool_]:
     return np.asarray(np.arange(N_GROUPS) % n_folds != fold)
 
 
+def group_by_values(hashes: Keys) -> NDArray[np.int64]:
+    """Assign each row to one of `N_GROUPS` groups by the hash of its values."""
+    return (hashes % np.uint64(N_GROUPS)).astype(np.int64)
+
+
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     """Assign each row of partition ``number`` at random to one of `N_GROUPS` groups.
 
@@ -224,37 +256,10 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     correlated with the categories. It also ignores the row order, which after a shuffle may differ
     each time the partition is computed.
     """
-    hashes = hash_rows((_hash_column(column) for _, column in part.items()), len(part))
-    return group_hashed_rows(hashes, plain_values(y, "y").ravel(), number)
-
-
-def _hash_column(column: pd.Series[Any]) -> Keys:
-    if column.dtype.kind in "biufmM":
-        return pd.util.hash_pandas_object(column, index=False).to_numpy(np.uint64)
-    codes, names = read_categories(plain_column(column))
-    return spread_keys(hash_names(names), codes)
-
-
-def spread_keys(keys: Keys, codes: NDArray[np.integer[Any]]) -> Keys:
-    """Return the key of each row's category, and 0 where the code is -1."""
-    return np.append(keys, np.uint64(0)).take(codes)
-
-
-def hash_rows(columns: Iterable[Keys], n_rows: int) -> Keys:
-    """Combine the hashes of a table's cells, given by column, into one for each row."""
-    hashes = np.zeros(n_rows, np.uint64)
-    for cells in columns:
-        hashes *= np.uint64(0x100000001B3)  # the prime of FNV
-        hashes += cells
-    return hashes
-
-
-def group_hashed_rows(hashes: Keys, y: NDArray[Any], number: int) -> NDArray[np.int64]:
-    """Do the work of `group_rows`, given the result of `hash_rows`."""
-    check_target_length(len(hashes), y, number)
-    labels = pd.factorize(y, sort=True)[0]
-    # Only identical rows tie, so ties do not matter.
-    order = np.argsort(hashes + scramble(labels.astype(np.uint64)), kind="stable")
+    labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
+    check_target_length(len(part), labels, number)
+    # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
+    order = np.lexsort((FrameReader(part).hash_rows(), labels))
     random = np.random.default_rng(number)
     random.shuffle(order)
     order = order[np.argsort(labels[order], kind="stable")]

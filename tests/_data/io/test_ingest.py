@@ -294,7 +294,7 @@ def test_columns_that_are_not_numeric_are_all_named(tmp_path, kind):
     with pytest.raises(IngestError) as caught:
         ingest(make_source(kind, tmp_path, frame), tmp_path / "d.zarr", "late")
     message = str(caught.value)
-    found = r"carrier \(text, such as 'UA'\), note \(text, such as 'note 0'\), day \("
+    found = r"carrier \(text, such as 'AA'\), note \(text, such as 'note 0'\), day \("
     assert re.search(f"not numeric: {found}", message)
     assert "one_hot=['carrier', 'note'" in message
     assert "drop=['carrier', 'note', 'day']" in message

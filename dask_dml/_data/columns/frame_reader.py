@@ -1,0 +1,119 @@
+"""Reads all columns of a DataFrame as arrays of numbers, categories or times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from dask_dml._compat.pandas import column_arrays
+from dask_dml._data.columns.category_keys import Keys, hash_names, scramble
+from dask_dml._data.dtypes import (
+    CATEGORY,
+    NUMBER,
+    R_MISSING_INTEGER,
+    TIME,
+    kind_of,
+    plain_column,
+    read_categories,
+    read_floats,
+    read_times,
+    type_of,
+)
+from dask_dml._utils.typing import Array
+
+# Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
+_TILE_VALUES = 2**17
+
+
+class Categories(NamedTuple):
+    """The result of `read_categories`, with the key and the number of rows of each name."""
+
+    codes: NDArray[np.int32]
+    names: pa.LargeStringArray
+    keys: Keys
+    counts: NDArray[np.int64]
+
+
+class FrameReader:
+    """Reads the columns of a frame, which are addressed by position.
+
+    ``types`` and ``kinds`` hold each column's `type_of` and `kind_of`. Columns of NumPy numbers
+    are read many at a time, without making a Series of each.
+    """
+
+    def __init__(self, frame: pd.DataFrame) -> None:
+        self._frame = frame
+        self._series: dict[int, pd.Series[Any]] = {}
+        self._categories: dict[int, Categories] = {}
+        self.names = tuple(map(str, frame.columns.tolist()))
+        dtypes: list[Any] = frame.dtypes.tolist()
+        plain_types = {
+            dtype: type_of(pd.Series(dtype=dtype))
+            for dtype in {dtype for dtype in dtypes if dtype.kind in "biuf"}
+            if isinstance(dtype, np.dtype)
+        }
+        self.types = np.array([*map(plain_types.get, dtypes)], object)
+        self.kinds = np.full(len(dtypes), NUMBER, object)
+        for j in np.flatnonzero(pd.isna(self.types)).tolist():
+            self.types[j] = type_of(self.read_series(j))
+            self.kinds[j] = kind_of(self.read_series(j))
+
+    def list_columns(self, kind: str) -> list[int]:
+        """Return the columns of one kind."""
+        columns: list[int] = np.flatnonzero(self.kinds == kind).tolist()
+        return columns
+
+    def read_series(self, j: int) -> pd.Series[Any]:
+        """Return the `plain_column`."""
+        if j not in self._series:
+            self._series[j] = plain_column(self._frame.iloc[:, j])
+        return self._series[j]
+
+    def read_categories(self, j: int) -> Categories:
+        """Read a column of any kind as categories."""
+        if j not in self._categories:
+            codes, names = read_categories(self.read_series(j))
+            counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
+            self._categories[j] = Categories(codes, names, hash_names(names), counts)
+        return self._categories[j]
+
+    def release(self, j: int) -> None:
+        """Free the memory of a column's categories."""
+        del self._categories[j]
+
+    def read_numbers(self) -> Iterator[tuple[NDArray[np.intp], Array]]:
+        """Yield the numeric columns in at least one tile: p positions and (p, n_rows) values."""
+        columns = np.flatnonzero(self.kinds == NUMBER)
+        width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
+        arrays = column_arrays(self._frame)
+        for tile in np.split(columns, range(width, len(columns), width)):
+            values = np.empty((len(tile), len(self._frame)))
+            for row, j in zip(values, tile.tolist(), strict=True):
+                row[:] = read_floats(self._series[j]) if j in self._series else arrays[j]
+            # Whether this value is missing depends on the dtype of its column.
+            for index in np.flatnonzero((values == R_MISSING_INTEGER).any(axis=1)):
+                column = self.read_series(tile[index])
+                values[index] = read_floats(column)
+                self.types[tile[index]] = type_of(column)
+            yield tile, values
+
+    def hash_rows(self) -> Keys:
+        """Hash each row's values, regardless of their dtypes and of the order of the columns."""
+        factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
+        hashes = np.zeros(len(self._frame), np.uint64)  # A missing value adds nothing.
+        for tile, values in self.read_numbers():
+            with np.errstate(over="ignore"):  # Rounding hides last bits that a source may change.
+                bits = values.astype(np.float32).view(np.uint32) * ~np.isnan(values)
+            hashes += (bits * factors[tile, None]).sum(axis=0)
+        for j in self.list_columns(CATEGORY):
+            categories = self.read_categories(j)
+            hashes += np.append(categories.keys * factors[j], np.uint64(0)).take(categories.codes)
+        for j in self.list_columns(TIME):
+            times = read_times(self.read_series(j), None)
+            hashes += times.view(np.uint64) * ~np.isnat(times) * factors[j]
+        return scramble(hashes)
