@@ -144,6 +144,10 @@ class ShardResult(Payload, Generic[A]):
     worker: str
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
 
+    def __sizeof__(self) -> int:
+        """Report the size to Dask's memory accounting."""
+        return self.nbytes
+
 
 class Query(Payload, Generic[A]):
     """A function of a block whose results are summed over all blocks.

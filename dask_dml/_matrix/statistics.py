@@ -90,6 +90,10 @@ class Moments:
     def nbytes(self) -> int:
         return sum(getattr(getattr(self, field.name), "nbytes", 0) for field in fields(self))
 
+    def __sizeof__(self) -> int:
+        """Report the size to Dask's memory accounting."""
+        return self.nbytes
+
     def sum_of_squares(self, center: Any = 0.0) -> Any:
         """Return the weighted sum of squared deviations from ``center``."""
         return self.scatter + self._square(self.mean - center, self.weight)

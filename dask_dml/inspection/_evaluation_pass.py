@@ -49,6 +49,7 @@ from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import as_dense
 from dask_dml._utils.pipelines import iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
+from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.inspection._error_analysis import Outputs, analyse_predictions, has_one_target
@@ -160,7 +161,7 @@ class EvaluationData(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _GroupSums:
+class _GroupSums(SizedByAttributes):
     """A table with one row per category or hour, and the columns that `SUMS` lists.
 
     The table is None if it would have more than ``max_rows`` rows. ``+`` merges two parts.
@@ -177,7 +178,7 @@ class _GroupSums:
 
 
 @dataclass(frozen=True)
-class _SampledRows:
+class _SampledRows(SizedByAttributes):
     """The rows that drew the smallest random numbers (``ranks``). ``+`` merges two parts."""
 
     ranks: Array
