@@ -1,21 +1,21 @@
 """Bag-of-words features and pretrained embeddings for text collections of any size.
 
 The vectorizers extend the scikit-learn classes of the same name. In-memory text is handled entirely
-by scikit-learn. Lazy text, meaning text in a Dask collection, is fitted by the code here and then
-transformed by scikit-learn, one block at a time.
+by scikit-learn. Lazy text, meaning text in a Dask collection, is tokenised by scikit-learn, one
+partition at a time, and its terms are counted and looked up in arrays; see `_terms`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from numbers import Integral
 from typing import Any, Self
 
 import numpy as np
+import pandas as pd
 import sklearn.feature_extraction.text as sklearn_text
 from dask.delayed import delayed
 from numpy.typing import NDArray
@@ -38,10 +38,19 @@ from dask_dml._data.columns.summarise import sum_partitions
 from dask_dml._data.compute import run_sum
 from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
+from dask_dml._data.distinct_values import CodeLookup
 from dask_dml._data.inputs import open_rows
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
 from dask_dml.feature_extraction._embedding import TextEmbedder
+from dask_dml.feature_extraction._terms import (
+    PartialTermCounts,
+    TermCounts,
+    TokenisedDocuments,
+    count_columns,
+    count_terms,
+    encode_terms,
+)
 
 __all__ = [
     "CountVectorizer",
@@ -118,14 +127,11 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return documents
 
     def _encode(self, documents: FrameEncoding) -> Any:
-        return encode_blocks(documents, self._encode_partition, self._empty_block())
+        empty = csr_matrix((0, self.n_features), dtype=self.dtype)
+        return encode_blocks(documents, self._encode_partition, empty)
 
     def _encode_partition(self, part: Any) -> Any:
         return super().transform(read_documents(part.iloc[:, 0], self._kinds))
-
-    def _empty_block(self) -> Any:
-        """Return an output block with zero rows."""
-        return csr_matrix((0, self.n_features), dtype=self.dtype)
 
 
 class HashingVectorizer(_Vectorizer, sklearn_text.HashingVectorizer):
@@ -142,53 +148,29 @@ class HashingVectorizer(_Vectorizer, sklearn_text.HashingVectorizer):
     """
 
 
-@dataclass(frozen=True)
-class _Words:
-    """Word counts, summed over one or more partitions of documents."""
-
-    lengths: tuple[int, ...]  # number of documents in each partition
-    documents: Counter[str]  # number of documents that contain each word
-    # Total number of occurrences of each word. It is left empty unless `max_features` needs it.
-    occurrences: Counter[str]
-
-    def __add__(self, other: _Words) -> _Words:
-        return _Words(
-            self.lengths + other.lengths,
-            self.documents + other.documents,
-            self.occurrences + other.occurrences,
-        )
-
-
-def _count_words(vectorizer: Any, part: Any, number: int, y: Any) -> _Words:
-    documents: Counter[str] = Counter()
-    occurrences: Counter[str] = Counter()
-    needs_occurrences = vectorizer.max_features is not None and not vectorizer.binary
-    analyze = vectorizer.build_analyzer()
-    for document in read_documents(part.iloc[:, 0], vectorizer._kinds):
-        words = list(analyze(document))
-        documents.update({*words})
-        if needs_occurrences:
-            occurrences.update(words)
-    return _Words((len(part),), documents, occurrences)
-
-
 class _WordCounter(_Vectorizer):
     """Base class for vectorizers that learn the vocabulary of lazy documents in one pass."""
 
+    vocabulary_: dict[Any, int]
     _has_weights = False
 
     inverse_transform = supervised(sklearn_text.CountVectorizer.inverse_transform)
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
-        words = documents.surrogate
+        counts = documents.surrogate
         if (count := self._summariser(documents)) is None:
             return documents
-        if not isinstance(words, _Words):
-            words = sum_partitions(count, documents.frame)
-        if not self.fixed_vocabulary_:
-            self.vocabulary_ = self._build_vocabulary(words)
-        self._fit_idf(words)
-        return replace(documents, lengths=words.lengths)
+        if not isinstance(counts, TermCounts):
+            counts = sum_partitions(count, documents.frame)
+        if self.fixed_vocabulary_:
+            frequencies = counts.get_documents_by_column(len(self.vocabulary_))
+        else:
+            kept = self._select_terms(counts)
+            terms = np.asarray(counts.terms.take(kept))
+            self.vocabulary_ = {term: column for column, term in enumerate(terms)}
+            frequencies = counts.documents[kept]
+        self._fit_idf(frequencies, sum(counts.lengths))
+        return replace(documents, lengths=counts.lengths)
 
     def _summariser(self, documents: FrameEncoding, later: Sequence[Any] = ()) -> Any:
         """Return a function that counts the words in a partition.
@@ -205,40 +187,71 @@ class _WordCounter(_Vectorizer):
             self.build_analyzer()
         if self.fixed_vocabulary_ and not self._has_weights:
             return None
+        vocabulary = CodeLookup.from_mapping(self.vocabulary_) if self.fixed_vocabulary_ else None
+        return partial(self._copy_for_workers()._count_partition, vocabulary)
+
+    def _copy_for_workers(self) -> Self:
+        """Return a copy without the vocabulary, which workers receive as arrays."""
         plain = copy(self)
-        plain.__dict__.pop("vocabulary_", None)  # avoids sending an earlier fit's vocabulary
-        return partial(_count_words, plain)
+        if type(self).__module__ == __name__:  # The analyzer of a user's subclass may read it.
+            plain.vocabulary = None
+            plain.__dict__.pop("vocabulary_", None)
+        return plain
+
+    def _tokenise(self, part: pd.DataFrame) -> TokenisedDocuments:
+        return map(self.build_analyzer(), read_documents(part.iloc[:, 0], self._kinds))
+
+    def _count_partition(
+        self, vocabulary: CodeLookup | None, part: pd.DataFrame, number: int, y: object
+    ) -> PartialTermCounts:
+        if vocabulary is None:
+            return count_terms(self._tokenise(part))
+        return count_columns(encode_terms(self._tokenise(part), vocabulary))
+
+    def _encode(self, documents: FrameEncoding) -> Any:
+        empty = self._empty_block()
+        vocabulary = CodeLookup.from_mapping(self.vocabulary_)
+        encode = partial(self._copy_for_workers()._apply_vocabulary, vocabulary)
+        return encode_blocks(documents, encode, empty)
+
+    def _apply_vocabulary(self, vocabulary: CodeLookup, part: pd.DataFrame) -> csr_matrix:
+        counts = encode_terms(self._tokenise(part), vocabulary)
+        if self.binary:
+            counts.data.fill(1)
+        counts.data = counts.data.astype(self.dtype, copy=False)
+        return counts
 
     def _with_summary(
-        self, documents: FrameEncoding, words: _Words, later: Sequence[Any] = ()
+        self, documents: FrameEncoding, counts: TermCounts, later: Sequence[Any] = ()
     ) -> FrameEncoding:
         """Attach word counts to the documents, so that `fit` need not read the documents again."""
-        return replace(documents, surrogate=words)
+        return replace(documents, surrogate=counts)
 
-    def _build_vocabulary(self, word_counts: _Words) -> dict[str, int]:
-        """Prune the vocabulary as scikit-learn does, and index the words in alphabetical order."""
-        if not word_counts.documents:
+    def _select_terms(self, counts: TermCounts) -> NDArray[np.intp]:
+        """Prune the vocabulary as scikit-learn does, and return the positions of the kept terms."""
+        if not len(counts.terms):
             raise DataError("empty vocabulary; perhaps the documents only contain stop words")
-        n_rows, words = sum(word_counts.lengths), sorted(word_counts.documents)
-        documents = np.array([word_counts.documents[word] for word in words])
+        n_rows = sum(counts.lengths)
+        documents = counts.documents.astype(np.int64)
         min_count, max_count = (
-            limit if isinstance(limit, Integral) else limit * n_rows
+            int(limit) if isinstance(limit, Integral) else limit * n_rows
             for limit in (self.min_df, self.max_df)
         )
         kept = np.flatnonzero((documents >= min_count) & (documents <= max_count))
         if self.max_features is not None and len(kept) > self.max_features:
-            occurrences = word_counts.occurrences or word_counts.documents
+            occurrences = documents if self.binary else counts.occurrences
             # Sorting in the same dtype as scikit-learn breaks ties between words in the same way.
-            frequency = np.array([occurrences[words[j]] for j in kept], self.dtype)
+            sum_dtype = np.zeros(0, self.dtype).sum().dtype
+            frequency = occurrences[kept].astype(sum_dtype)
             kept = np.sort(kept[(-frequency).argsort()[: self.max_features]])
         if not len(kept):
             raise DataError(
                 "After pruning, no terms remain. Try a lower min_df or a higher max_df: the most "
                 f"frequent word is in {documents.max()} of {n_rows} documents"
             )
-        return {words[j]: number for number, j in enumerate(kept)}
+        return kept
 
-    def _fit_idf(self, word_counts: _Words) -> None:
+    def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
         """Learn the IDF weights. This does nothing here; `TfidfVectorizer` overrides it."""
 
     def _empty_block(self) -> Any:
@@ -288,11 +301,13 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
         )
         return super()._learn(documents)
 
-    def _fit_idf(self, word_counts: _Words) -> None:
-        words = sorted(self.vocabulary_, key=self.vocabulary_.__getitem__)
-        documents = np.array([word_counts.documents[word] for word in words])
-        transformer = get_tfidf_transformer(self)
-        transformer._fit_idf(documents, sum(word_counts.lengths), self._empty_block().dtype)
+    def _fit_idf(self, documents: NDArray[np.integer], n_rows: int) -> None:
+        get_tfidf_transformer(self)._fit_idf(documents, n_rows, self._empty_block().dtype)
+
+    def _apply_vocabulary(self, vocabulary: CodeLookup, part: pd.DataFrame) -> csr_matrix:
+        counts = super()._apply_vocabulary(vocabulary, part)
+        weighted: csr_matrix = get_tfidf_transformer(self).transform(counts, copy=False)
+        return weighted
 
     def _empty_block(self) -> Any:
         check_is_fitted(self)
@@ -326,9 +341,10 @@ class TfidfTransformer(  # type: ignore[call-arg]
             return self
         validate_params(self)
         counts = with_whole_samples(rows.features())
-        count = delayed(_count_documents, pure=False)
-        totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()])
-        self._fit_idf(totals[:-1], int(totals[-1]), _float_type(counts.dtype))
+        count = delayed(count_columns, pure=False)
+        totals = run_sum([count(chunk) for chunk in delayed_chunks(counts)[0].ravel()]).finish()
+        documents = totals.get_documents_by_column(counts.shape[1])
+        self._fit_idf(documents, sum(totals.lengths), _float_type(counts.dtype))
         return self
 
     def transform(self, X: Any, copy: bool = True) -> Any:
@@ -356,12 +372,6 @@ class TfidfTransformer(  # type: ignore[call-arg]
 
 def _float_type(dtype: Any) -> Any:
     return np.dtype(dtype if dtype in (np.float32, np.float64) else np.float64)
-
-
-def _count_documents(counts: Any) -> NDArray[np.int64]:
-    """Return the document frequency of each word, followed by the number of documents."""
-    matrix = csr_matrix(counts)
-    return np.append(np.bincount(matrix.indices, minlength=matrix.shape[1]), matrix.shape[0])
 
 
 def __dir__() -> list[str]:

@@ -37,7 +37,7 @@ from dask_dml._data.columns.summaries import (
     evict_rare_categories,
 )
 from dask_dml._data.columns.target_sums import TargetSums
-from dask_dml._data.compute import add_in_tree, run
+from dask_dml._data.compute import add_in_tree, run, sent_once_if_large
 from dask_dml._data.conversion import pair_partitions
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dtypes import (
@@ -72,6 +72,7 @@ def summarise_table(
 
 def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
     """Call ``summarise(partition, index, y=...)`` on every partition, and `finish` their sum."""
+    summarise = sent_once_if_large(summarise)
     task = delayed(_summarise_partition, pure=False)
     pairs = enumerate(pair_partitions(frame, y))
     total = add_in_tree([task(summarise, part, i, y_part) for i, (part, y_part) in pairs])
