@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 from dask.delayed import delayed
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
@@ -16,7 +17,9 @@ from scipy.sparse import csr_array
 from dask_dml._data.compute import run_sum
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import delayed_partitions, is_dask_frame
+from dask_dml._data.distinct_values import Values, concatenate_values, pack_values
 from dask_dml._data.inputs import open_rows
+from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml.errors import DataError
 
 
@@ -72,21 +75,29 @@ def find_positions(ids: pd.Index, column: Any) -> NDArray[np.intp]:
 
 
 @dataclass(frozen=True)
-class Ids:
+class Ids(SizedByAttributes):
     """The distinct users and items of a table, and its number of rows."""
 
-    users: NDArray[Any]
-    items: NDArray[Any]
+    users: Values
+    items: Values
     n_rows: int
 
     def __add__(self, other: Self) -> Ids:
         if not (self.n_rows and other.n_rows):  # An empty partition may have other dtypes.
             return self if self.n_rows else other
-        users, items = (
-            pd.unique(np.concatenate([getattr(self, name), getattr(other, name)]))
-            for name in ("users", "items")
-        )
+        users = _unite(self.users, other.users)
+        items = _unite(self.items, other.items)
         return Ids(users, items, self.n_rows + other.n_rows)
+
+
+def _read_ids(column: pd.Series[Any]) -> Values:
+    ids = np.asarray(column.drop_duplicates())
+    return pack_values(ids) if ids.dtype == object else ids
+
+
+def _unite(first: Values, second: Values) -> Values:
+    ids = concatenate_values([first, second])
+    return ids.unique() if isinstance(ids, pa.Array) else pd.unique(ids)
 
 
 @dataclass(frozen=True)
@@ -109,7 +120,7 @@ class Schema:
             ids = run_sum([*map(delayed(self._check, pure=False), list_partitions(frame))])
         else:
             ids = self._check(frame)
-        return Ids(_sort(ids.users), _sort(ids.items), ids.n_rows)
+        return Ids(_sort(np.asarray(ids.users)), _sort(np.asarray(ids.items)), ids.n_rows)
 
     def _check(self, part: pd.DataFrame) -> Ids:
         for name in self.columns:
@@ -126,8 +137,7 @@ class Schema:
                 f"column {self.value!r} has the value {values.min():g}, but implicit feedback is a "
                 "count or another amount >= 0: drop such rows, or use implicit=False for ratings"
             )
-        users, items = (np.asarray(part[name].drop_duplicates()) for name in (self.user, self.item))
-        return Ids(users, items, len(part))
+        return Ids(_read_ids(part[self.user]), _read_ids(part[self.item]), len(part))
 
     def _read_values(self, part: pd.DataFrame) -> NDArray[np.float64]:
         if self.value is None:
