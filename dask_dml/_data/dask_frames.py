@@ -68,9 +68,16 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
     The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
     chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
     """
-    sent = sent_once_if_large(function)
-    arguments = [function] if sent is function else [convert_partition, as_partition_argument(sent)]
-    mapped = frame.map_partitions(*arguments, meta=function(frame._meta))
+    meta = function(frame._meta)
+    shared = sent_once_if_large(function)
+    if isinstance(shared, Delayed):
+        # To enforce `meta`, Dask would copy it into every task, with all its categories.
+        argument = as_partition_argument(shared)
+        mapped = frame.map_partitions(
+            convert_partition, argument, meta=meta, enforce_metadata=False
+        )
+    else:
+        mapped = frame.map_partitions(function, meta=meta)
     mapped._lengths = tokenize(mapped), lengths or _known_partitions(frame)
     return mapped
 
