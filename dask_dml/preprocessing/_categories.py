@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import partial
+from operator import call
 from typing import Any, Self
 
 import dask.array as da
 import numpy as np
 import pandas as pd
 import sklearn.preprocessing
+from dask.delayed import delayed
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
@@ -17,16 +20,18 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
+from dask_dml._data.columns.category_keys import ABSENT
+from dask_dml._data.compute import run_sum, sent_once_if_large
 from dask_dml._data.conversion import (
     column_names,
-    compute_known_columns,
     is_frame,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._data.dask_arrays import ravel_column
+from dask_dml._data.dask_arrays import delayed_chunks, ravel_column
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
+from dask_dml._data.distinct_values import CodeLookup, PartialCounts, factorise_values, pack_values
 from dask_dml._data.dtypes import as_pandas
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
@@ -280,9 +285,9 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
             self.dtype_ = (y.cat.as_known() if is_dask_frame(y) else y).dtype
             self.classes_ = np.asarray(self.dtype_.categories)
         elif isinstance(y := _as_blocks(y), da.Array):
-            sizes = (np.nan,) * y.numblocks[0]
-            classes = y.map_blocks(_unique_labels, chunks=(sizes,), meta=y._meta)
-            self.classes_ = np.unique(compute_known_columns(y=classes)["y"])
+            count = delayed(_count_labels, pure=False)
+            counts = run_sum([count(chunk) for chunk in delayed_chunks(y)[0]]).finish()
+            self.classes_ = np.asarray(counts.values)
         else:
             super().fit(y)
         return self
@@ -294,7 +299,16 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
     def transform(self, y: Any) -> Any:
         """Encode labels, lazily for Dask input. Unseen labels raise ValueError."""
         check_is_fitted(self)
-        return _map(self._encode, _one_column(y))
+        y = _as_blocks(_one_column(y))
+        is_lazy_text = (
+            isinstance(y, da.Array)
+            and pd.api.types.infer_dtype(self.classes_, skipna=False) == "string"
+        )
+        if is_lazy_text and self.dtype_ is None:
+            # For each block, scikit-learn would build a dict of all classes.
+            codes = np.arange(len(self.classes_), dtype=np.int32)
+            return _map(partial(_encode_text, CodeLookup(pack_values(self.classes_), codes)), y)
+        return _map(self._encode, y)
 
     def inverse_transform(self, y: Any) -> Any:
         """Convert codes back to labels, as a Series if `fit` used a categorical dtype."""
@@ -304,7 +318,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
             return _map(self._decode, y)
         import dask.dataframe as dd
 
-        return dd.from_dask_array(y).map_partitions(self._decode, meta=self._decode([]))
+        return map_partitions(self._decode, dd.from_dask_array(y))
 
     def _encode(self, y: Any) -> NDArray[Any]:
         if self.dtype_ is None:
@@ -342,8 +356,21 @@ def _map(function: Callable[[Any], Any], y: Any) -> Any:
     if not isinstance(y, da.Array):
         return function(y)
     meta = function(np.empty(0, y.dtype))
-    return y.map_blocks(function, dtype=meta.dtype, meta=meta)
+    return da.map_blocks(call, sent_once_if_large(function), y, dtype=meta.dtype, meta=meta)
 
 
-def _unique_labels(y: NDArray[Any]) -> NDArray[Any]:
-    return np.unique(refuse_missing(y, "y"))
+def _count_labels(y: NDArray[Any]) -> PartialCounts:
+    y = refuse_missing(y, "y")
+    if y.dtype != object:
+        return PartialCounts.of(*np.unique(y, return_counts=True))
+    positions, labels = factorise_values(pack_values(y))
+    return PartialCounts.of(labels, np.bincount(positions))
+
+
+def _encode_text(classes: CodeLookup, y: NDArray[Any]) -> NDArray[np.intp]:
+    positions, labels = factorise_values(pack_values(y))
+    codes = classes.get_codes(labels)
+    unseen = np.flatnonzero(codes == ABSENT)
+    if len(unseen):
+        raise DataError(f"y contains previously unseen labels: {np.asarray(labels.take(unseen))}")
+    return codes.astype(np.intp)[positions]

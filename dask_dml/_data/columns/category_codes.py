@@ -6,8 +6,10 @@ from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
 from functools import cached_property, partial
+from operator import call
 from typing import Any, Self
 
+import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
@@ -17,11 +19,22 @@ from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.chunking import BlockGrid
+from dask_dml._data.columns.category_keys import ABSENT
 from dask_dml._data.columns.encoders import FEW_ROWS, NamedBlock
+from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
-from dask_dml._data.dtypes import NUMERIC, as_text, factorise, read_codes, type_of
-from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._data.distinct_values import CodeLookup
+from dask_dml._data.dtypes import (
+    NUMERIC,
+    as_text,
+    factorise,
+    plain_names,
+    read_categories,
+    read_codes,
+    type_of,
+)
+from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 
@@ -139,6 +152,26 @@ class FrameCategories:
             for column, names in self.names.items()
         }
 
+    @cached_property
+    def _lookups(self) -> dict[int, CodeLookup]:
+        return {column: CodeLookup.from_mapping(codes) for column, codes in self._codes.items()}
+
+    def _read_codes(
+        self, column: int, values: pd.Series[Any] | pd.Index[Any]
+    ) -> NDArray[np.float64]:
+        """Return the code of each value, or NaN, without going through all known categories."""
+        if len(values) <= FEW_ROWS:
+            codes = read_codes(list(values), self._codes[column], other=ABSENT, missing=ABSENT)
+        else:
+            lookup = self._lookups[column]
+            positions, names = read_categories(pd.Series(values))
+            name_codes = lookup.get_codes(names)
+            unknown = np.flatnonzero(name_codes == ABSENT)
+            if len(unknown):
+                name_codes[unknown] = lookup.get_codes(plain_names(names.take(unknown)))
+            codes = np.append(name_codes, ABSENT)[positions]  # A missing value has position -1.
+        return np.where(codes == ABSENT, np.nan, codes)
+
     def is_one_hot_encoded(self, X: Any) -> bool:
         """Whether X has one-hot features that `encode` will turn back into categorical columns."""
         return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
@@ -159,13 +192,10 @@ class FrameCategories:
                 "columns: pass a DataFrame with the same columns as in fit"
             )
         frame = X.copy(deep=False) if is_frame(X) else pd.DataFrame(X)
-        for column, codes in self._codes.items():
+        for column in self.names:
             if column >= frame.shape[1]:
                 break  # the number of columns is checked later
-            values: Any = frame.iloc[:, column]
-            values = list(values) if len(frame) <= FEW_ROWS else values
-            encoded = read_codes(values, codes, NO_CATEGORY, NO_CATEGORY).astype(np.float32)
-            encoded[encoded == NO_CATEGORY] = np.nan
+            encoded = self._read_codes(column, frame.iloc[:, column]).astype(np.float32)
             if np.isnan(encoded).all():
                 self._refuse_codes(frame.iloc[:, column], column)
             frame.isetitem(column, encoded)
@@ -199,9 +229,7 @@ class FrameCategories:
         """Return our code for each of a dtype's categories, followed by NaN for missing values."""
         known, codes = self._recodings.get(column, (None, np.empty(0)))
         if known is not dtype:
-            given = [*dtype.categories.tolist(), None]
-            found = read_codes(given, self._codes[column], NO_CATEGORY, NO_CATEGORY)
-            codes = np.where(found == NO_CATEGORY, np.nan, found)
+            codes = np.append(self._read_codes(column, dtype.categories), np.nan)
             self._recodings[column] = dtype, codes
         return codes
 
@@ -213,13 +241,11 @@ class FrameCategories:
 
         No number would match a category, so the whole column would silently become NaN.
         """
-        categories = pd.Series(self.names[column], dtype=object)
         has_numbers = values.dtype.kind in "iuf" and values.notna().any()
-        if (
-            has_numbers
-            and len(categories)
-            and pd.to_numeric(categories, errors="coerce").isna().all()
-        ):
+        if not has_numbers:
+            return
+        categories = pd.Series(self.names[column], dtype=object)
+        if len(categories) and pd.to_numeric(categories, errors="coerce").isna().all():
             raise DataError(
                 f"column {values.name!r} is numeric, but had categories such as {categories[0]!r} "
                 "during fit: pass the categories themselves, not their codes"
@@ -227,13 +253,15 @@ class FrameCategories:
 
     def _encode_dataset(self, dataset: Any) -> Any:
         """Return a copy of a dataset in which each one-hot encoded column is a column of codes."""
-        names, X, encoded = [*get_table_meta(dataset).columns], dataset.X, copy(dataset)
-        encode: Any = partial(
-            self._encode_block, dataset.feature_names, [*_get_categories(dataset)]
-        )
+        table = get_table_meta(dataset)
+        names = [*table.columns]
+        X = dataset.X
+        encoded = copy(dataset)
+        dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
+        encode = sent_once_if_large(partial(self._encode_block, names, dtypes))
         chunks, meta = (X.chunks[0], (len(names),)), np.empty((0, 0))
         vars(encoded).update(
-            X=X.map_blocks(encode, chunks=chunks, meta=meta),
+            X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
             n_columns=len(names),
@@ -241,5 +269,12 @@ class FrameCategories:
         )
         return encoded
 
-    def _encode_block(self, names: Sequence[str], titles: Sequence[str], block: Any) -> Any:
-        return np.asarray(self.encode(as_table(block, names, titles)), np.float64)
+    def _encode_block(
+        self, names: Sequence[str], dtypes: Sequence[pd.CategoricalDtype], block: CategoricalBlock
+    ) -> NDArray[np.float64]:
+        groups = [
+            pd.Categorical.from_codes(codes, dtype=dtype)
+            for codes, dtype in zip(block.codes.T, dtypes, strict=True)
+        ]
+        table = pd.DataFrame(dict(enumerate([*block.numbers.T, *groups])))
+        return np.asarray(self.encode(table.set_axis([*names], axis=1)), np.float64)
