@@ -40,3 +40,9 @@ def test_trees_recode_a_partition_like_a_few_rows_but_in_arrays(dtype, monkeypat
     np.testing.assert_array_equal(categories.encode(rows)["id"], expected)
     monkeypatch.delattr(category_codes, "read_codes")
     np.testing.assert_array_equal(categories.encode(pd.concat([rows] * 50))["id"], expected * 50)
+
+
+def test_lazy_codes_of_many_categories_can_be_decoded():
+    y = dd.from_pandas(TABLE["id"].astype("category"), npartitions=2)
+    encoder = LabelEncoder()
+    assert encoder.inverse_transform(encoder.fit_transform(y)).compute().tolist() == NAMES

@@ -328,7 +328,8 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         if (codes < 0).any():
             new = np.asarray(y)[codes < 0]
             raise DataError(f"y contains missing or previously unseen labels: {pd.unique(new)}")
-        return codes
+        # pandas gives int8 for no rows, which would become the dtype of a lazy result.
+        return codes.astype(pd.Categorical.from_codes([], dtype=self.dtype_).codes.dtype)
 
     def _decode(self, y: Any) -> Any:
         if self.dtype_ is None:
