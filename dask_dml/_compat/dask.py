@@ -31,6 +31,9 @@ from dask.task_spec import DataNode, Task, TaskRef
 from dask.typing import Key
 from dask.utils import get_default_shuffle_method
 
+# The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
+# takes seconds if it has thousands of columns.
+UNUSED_META = (None, object)
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
 # columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
 # pickled by value, which means that dask_dml need not be installed on the scheduler.
@@ -81,7 +84,7 @@ def freeze_partitions(*frames: Any) -> list[Any]:
     Frames that derive from the same source keep sharing it, and get the same partitions. No data is
     read, and Dask's configuration is left untouched.
     """
-    together: Any = dd.map_partitions(_first, *frames, meta=frames[0]._meta).expr
+    together: Any = dd.map_partitions(_first, *frames, meta=UNUSED_META).expr
     nodes = [*together.walk()]
     if not any(map(_needs_freezing, nodes)):
         return [*frames]

@@ -412,6 +412,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     import dask.dataframe as dd
 
     from dask_dml._compat.dask import (
+        UNUSED_META,
         count_partitions,
         extract_tasks,
         freeze_partitions,
@@ -441,7 +442,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
             names=None if lengths is None else [*alike],
             align_dataframes=False,
             enforce_metadata=False,
-            meta=first._meta,
+            meta=UNUSED_META,
         )
         if len(frames) == 1:
             # We optimise the graph only if there is a single group of frames. If several groups

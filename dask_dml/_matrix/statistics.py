@@ -275,25 +275,36 @@ def value_statistics(values: Array) -> ColumnStatistics:
     is_finite = np.isfinite(values)
     n_finite = is_finite.sum(axis=-1)
     missing = np.zeros_like(n_finite)
-    mask: Any = True
-    if not is_finite.all():
-        missing, mask = np.isnan(values).sum(axis=-1), is_finite
-    minimum = values.min(axis=-1, where=mask, initial=np.inf)
-    maximum = values.max(axis=-1, where=mask, initial=-np.inf)
+    finite = values  # with NaN for infinity
+    gaps = np.flatnonzero(~is_finite)
+    if len(gaps):
+        missing = np.isnan(values).sum(axis=-1)
+        finite = _fill(values.copy(), gaps, np.nan)
+    minimum = np.fmin.reduce(finite, axis=-1, initial=np.inf)
+    maximum = np.fmax.reduce(finite, axis=-1, initial=-np.inf)
+    terms = _fill(finite, gaps, 0.0)
     divisor = np.maximum(n_finite, 1)
     # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):
-        mean = values.sum(axis=-1, where=mask) / divisor
-        if np.isinf(mean).any():  # The sum overflowed, so divide before summing.
-            mean = (values / divisor[..., None]).sum(axis=-1, where=mask)
+        mean = terms.sum(axis=-1) / divisor
+        if not (is_valid := np.isfinite(mean)).all():  # The sum overflowed, so divide first.
+            mean = np.where(is_valid, mean, (terms / divisor[..., None]).sum(axis=-1))
         # A constant column gets its exact value as the mean, so that its variance is exactly 0.
         mean = np.where(minimum == maximum, minimum, mean)
-        scatter = np.square(values - mean[..., None]).sum(axis=-1, where=mask)
+        deviations = _fill(terms - mean[..., None], gaps, 0.0)
+        scatter = np.square(deviations, out=deviations).sum(axis=-1)
     infinite = values.shape[-1] - n_finite - missing
     statistics = n_finite, mean, scatter, minimum, maximum, missing, infinite
     return ColumnStatistics(
         *(statistics if values.ndim > 1 else (each.item() for each in statistics))
     )
+
+
+def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
+    """Overwrite some flat positions, which is several times faster than a masked reduction."""
+    if len(gaps):
+        values.put(gaps, value)
+    return values
 
 
 def _sparse_statistics(X: Csr) -> ColumnStatistics:
