@@ -11,6 +11,7 @@ is slow, so other modules import this one lazily.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
@@ -27,6 +28,8 @@ from dask.dataframe.dask_expr._reductions import DropDuplicates
 from dask.dataframe.dask_expr._repartition import Repartition
 from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
+from dask.delayed import Delayed
+from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import DataNode, Task, TaskRef
 from dask.typing import Key
 from dask.utils import get_default_shuffle_method
@@ -163,6 +166,20 @@ def extract_tasks(frame: dd.DataFrame | dd.Series) -> dict[Key, object]:
             tasks[key] = copy(task)  # `substitute` would not rename an Alias or a List.
             tasks[key].key = key
     return tasks
+
+
+def map_to_delayed(
+    call: Callable[..., object], frames: Sequence[Any], **options: Any
+) -> list[Delayed]:
+    """Like ``map_partitions`` on frozen frames, for a function whose results are not frames."""
+    # A name of its own keeps Dask from reusing the results of an earlier call.
+    name = f"summarise-{uuid.uuid4().hex}"
+    mapped = dd.map_partitions(
+        call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
+    ).optimize()
+    tasks: Any = extract_tasks(mapped)
+    graph = HighLevelGraph({name: tasks}, {name: set()})
+    return [Delayed(key, graph, layer=name) for key in mapped.__dask_keys__()]
 
 
 def has_arbitrary_order(frame: Any) -> bool:

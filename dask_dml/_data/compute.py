@@ -23,7 +23,7 @@ from dask_dml._utils.resources import free_memory_bytes, n_cores
 
 # Each node of a tree reduction adds up this many results, from left to right.
 REDUCTION_FAN_IN = 8
-# A worker holds all inputs of a task at once, and the summary of a table can take tens of MB.
+# A worker holds all inputs of a task at once, so a node may take several tasks.
 _ADDITIONS_PER_TASK = 3
 # A function that pickles to at most this many bytes is copied into every task that calls it. A
 # larger one is sent once, as a task of its own.
@@ -117,18 +117,20 @@ def run_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     return run([add_in_tree(parts)], is_local)[0]
 
 
-def add_in_tree(parts: Sequence[Any]) -> Any:
+def add_in_tree(parts: Sequence[Any], additions_per_task: int = _ADDITIONS_PER_TASK) -> Any:
     """Return the delayed sum of delayed values, which are added in a fixed order."""
     while len(parts) > 1:
         starts = range(0, len(parts), REDUCTION_FAN_IN)
-        parts = [_add_in_order(parts[at : at + REDUCTION_FAN_IN]) for at in starts]
+        parts = [
+            _add_in_order(parts[at : at + REDUCTION_FAN_IN], additions_per_task) for at in starts
+        ]
     return parts[0]
 
 
-def _add_in_order(parts: Sequence[Any]) -> Any:
+def _add_in_order(parts: Sequence[Any], additions_per_task: int) -> Any:
     """Return the delayed sum of delayed values, as a chain of tasks that each add a few."""
     total, *others = parts
-    for at in range(0, len(others), _ADDITIONS_PER_TASK):
-        terms = others[at : at + _ADDITIONS_PER_TASK]
+    for at in range(0, len(others), additions_per_task):
+        terms = others[at : at + additions_per_task]
         total = delayed(reduce, pure=False)(operator.add, terms, total)
     return total

@@ -6,9 +6,10 @@ become dask arrays, with the help of the modules `dask_arrays` and `dask_frames`
 
 from __future__ import annotations
 
+import operator
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection, tokenize
+from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
 from dask_dml._compat.xarray import is_unread
@@ -32,7 +34,7 @@ from dask_dml._data.dask_frames import (
     EncodedRows,
     FramePartitions,
     arrays_from_partitions,
-    delayed_partitions,
+    freeze_frames,
     has_partitions,
     is_dask_frame,
     open_blocks,
@@ -249,14 +251,30 @@ def lazy_arrays(**given: Any) -> dict[str, da.Array]:
     return arrays
 
 
-def pair_partitions(frame: Any, y: Any) -> list[tuple[Any, Any]]:
-    """Pair each partition of a dask DataFrame with its slice of the target, as Delayed objects."""
-    if y is None:
-        return [(part, None) for part in delayed_partitions(frame)]
+def call_on_partitions(function: Any, frame: Any, y: Any) -> list[Delayed]:
+    """Return the delayed ``function(partition, number, y=...)`` for each partition of a frame.
+
+    ``function`` may be Delayed, and y may be None. Unless y comes from elsewhere, each call is
+    fused with the read of its partition, so that no raw rows wait in a worker's memory.
+    """
+    from dask_dml._compat.dask import map_to_delayed, share_source
+
+    is_column = is_dask_frame(y) and y.ndim == 1
+    frames = freeze_frames(frame, y) if is_column else freeze_frames(frame)
+    if y is None or (is_column and share_source(frames)):
+        return map_to_delayed(_call_on_partition, frames, function=function)
     arrays = lazy_arrays(X=open_blocks(frame), y=y)
     arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
     X, y = (chunks.ravel().tolist() for chunks in delayed_chunks(arrays["X"], arrays["y"]))
-    return [*zip(X, y, strict=True)]
+    call = delayed(operator.call, pure=False)
+    pairs = enumerate(zip(X, y, strict=True))
+    return [call(function, part, number, y=target) for number, (part, target) in pairs]
+
+
+def _call_on_partition(
+    part: Any, y: Any = None, *, function: Callable[..., object], partition_info: Mapping[str, int]
+) -> object:
+    return function(part, partition_info["number"], y=None if y is None else plain_values(y, "y"))
 
 
 def open_single_target(y: Any) -> Any:

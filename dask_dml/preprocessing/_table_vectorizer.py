@@ -153,7 +153,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     -----
     Fitting takes one pass over the data, partition by partition. The means and ranges of numeric
     and datetime columns are exact. So are the counts of categories, until those of all columns take
-    48 MB; the rarest are then forgotten, and `describe` says so. Skewness, log transforms and the
+    32 MB; the rarest are then forgotten, and `describe` says so. Skewness, log transforms and the
     statistics of numbers and datetimes stored as text are estimated from a random sample of 4,096
     to 65,536 rows.
 

@@ -99,7 +99,7 @@ _FORMAT_WORDS = "|".join([
 ])  # fmt: skip
 # The letters d (days) and e (exponent) abound in hashes, so they count only where they make sense.
 _PARSABLE = (
-    rf"(?i)^(?:[^a-z]*(?:e[^a-z]+|d\s*)?"
+    rf"(?is)^(?:[^a-z]*(?:e[^a-z]+|d\s*)?"
     rf"|(?:[^a-z]*[de])?(?:^|[^a-z]+)(?:{_FORMAT_WORDS})(?:[^a-z].*)?"
     rf"|\s*(?:{'|'.join(map(re.escape, sorted({*MISSING_MARKS, *BOOLEANS})))})\s*)$"
 )

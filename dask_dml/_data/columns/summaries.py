@@ -38,7 +38,7 @@ _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
 # At most this many categories are counted in a column whose value counts were requested.
 MAX_COUNTED_CATEGORIES = 50_000
 # The categories of all other columns share this much memory, with their names and target sums.
-CATEGORY_BUDGET_BYTES = 48_000_000
+CATEGORY_BUDGET_BYTES = 32_000_000
 _NO_ROWS = ColumnStatistics()
 _NO_CATEGORIES = CategoryCounts()
 

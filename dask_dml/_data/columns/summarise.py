@@ -38,7 +38,7 @@ from dask_dml._data.columns.summaries import (
 )
 from dask_dml._data.columns.target_sums import TargetSums
 from dask_dml._data.compute import add_in_tree, run, sent_once_if_large
-from dask_dml._data.conversion import pair_partitions
+from dask_dml._data.conversion import call_on_partitions
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._data.dtypes import (
     CATEGORY,
@@ -73,14 +73,9 @@ def summarise_table(
 def sum_partitions(summarise: Any, frame: Any, y: Any = None, is_local: bool = False) -> Any:
     """Call ``summarise(partition, index, y=...)`` on every partition, and `finish` their sum."""
     summarise = sent_once_if_large(summarise)
-    task = delayed(_summarise_partition, pure=False)
-    pairs = enumerate(pair_partitions(frame, y))
-    total = add_in_tree([task(summarise, part, i, y_part) for i, (part, y_part) in pairs])
+    # A worker holds all inputs of a task at once, and a summary can take tens of MB.
+    total = add_in_tree(call_on_partitions(summarise, frame, y), additions_per_task=1)
     return run([delayed(finish, pure=False)(total)], is_local)[0]
-
-
-def _summarise_partition(summarise: Any, part: Any, number: int, y: Any) -> Any:
-    return summarise(part, number, y=y)
 
 
 @runtime_checkable
@@ -141,6 +136,7 @@ class PartialSummary:
 
     def __add__(self, other: PartialSummary) -> PartialSummary:
         if other.done is not None:
+            release_unused_memory()
             return replace(other, done=self.finish() + other.done)
         waiting = self.waiting + other.waiting
         total = replace(self, waiting=waiting)
