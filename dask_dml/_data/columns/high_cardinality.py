@@ -18,6 +18,7 @@ from dask_dml._data.columns.category_keys import ABSENT, Keys, get_buffers, loca
 from dask_dml._data.columns.category_table import MISSING_POSITION, CategoryTable, hash_respelled
 from dask_dml._data.columns.target_sums import (
     TargetSums,
+    differ_significantly,
     estimate_smoothing,
     select_training_groups,
     shrink_means,
@@ -60,7 +61,7 @@ class TargetMeans:
     - ``sums``: a set for each key, and a last one for the rows that only count towards the prior.
     - ``labels``, ``smoothing``: for each feature, its class (None for a continuous target) and the
       weight of the prior, in rows.
-    - ``is_plain``: whether the features are the means themselves, with NaN for missing values.
+    - ``for_trees``: whether the features are the means themselves, with NaN for missing values.
       Otherwise they are standardized, and missing values become 0.
     """
 
@@ -69,7 +70,7 @@ class TargetMeans:
     sums: TargetSums
     labels: Sequence[object]
     smoothing: Sequence[float]
-    is_plain: bool
+    for_trees: bool
 
     @property
     def has_clumped_folds(self) -> bool:
@@ -84,14 +85,14 @@ class TargetMeans:
             moments = self.sums.compute_moments(label)
             means, prior = shrink_means(moments, smooth)
             scale = (
-                1.0 if self.is_plain else _compute_scale(means[:-1] - prior, moments.weight[:-1])
+                1.0 if self.for_trees else _compute_scale(means[:-1] - prior, moments.weight[:-1])
             )
             for i, fold in enumerate(folds):
                 outside = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
                 means, fold_prior = shrink_means(outside, smooth)
                 # A fold's prior is low where its own targets are high, so it must not show.
                 values[i, :-2, j] = (means[:-1] - fold_prior) / scale
-            if self.is_plain:
+            if self.for_trees:
                 values[:, :, j] += prior
                 values[:, MISSING_POSITION, j] = np.nan
         return CategoryTable(self.features, self.keys, values)
@@ -109,17 +110,21 @@ def _select_repeated(counts: CategoryCounts, among: NDArray[np.intp]) -> NDArray
 
 
 def fit_target_means(
-    column: str, counts: CategoryCounts, excluded: Sequence[str], is_plain: bool
+    column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
 ) -> tuple[TargetMeans, PackedNames | None]:
     """Fit the target means of a column's categories, apart from the ``excluded`` ones."""
     assert counts.target is not None
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     labels = _choose_labels(counts.target)
     repeated = counts.target.take(_select_repeated(counts, included))
-    smoothing = [estimate_smoothing(repeated.compute_moments(label)) for label in labels]
+    moments = [repeated.compute_moments(label) for label in labels]
+    smoothing = [*map(estimate_smoothing, moments)]
     has_weight = counts.counts >= _MIN_WEIGHT * min(smoothing)
     n_kept = np.clip(np.count_nonzero(has_weight), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
-    kept, keys = _arrange(counts, included[counts.select_frequent(int(n_kept))[included]])
+    kept = included[counts.select_frequent(int(n_kept))[included]]
+    if for_trees and not any(map(differ_significantly, moments)):
+        kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
+    kept, keys = _arrange(counts, kept)
 
     prior_only = len(kept)
     destinations = np.full(len(counts) + 2, prior_only + 1)
@@ -127,25 +132,27 @@ def fit_target_means(
     destinations[kept] = np.arange(len(kept))
     sums = counts.target.pool(destinations, prior_only + 2).take(np.arange(prior_only + 1))
     statistics = [f"share of {category_name(label)}" for label in labels]
-    features = _name_features(column, statistics if len(labels) > 1 else ["target mean"], is_plain)
-    return TargetMeans(features, keys, sums, labels, smoothing, is_plain), _pack_names(counts, kept)
+    features = _name_features(column, statistics if len(labels) > 1 else ["target mean"], for_trees)
+    return TargetMeans(features, keys, sums, labels, smoothing, for_trees), _pack_names(
+        counts, kept
+    )
 
 
 def fit_frequencies(
-    column: str, counts: CategoryCounts, excluded: Sequence[str], is_plain: bool
+    column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
 ) -> tuple[CategoryTable, PackedNames | None]:
-    """Tabulate the number of rows per category; unless ``is_plain``, as a scaled logarithm.
+    """Tabulate the number of rows per category; unless ``for_trees``, as a scaled logarithm.
 
     An unseen category counts as one row, like a training row whose category is its own.
     """
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     kept, keys = _arrange(counts, _select_repeated(counts, included))
     n_rows = counts.counts[kept]
-    if is_plain:
+    if for_trees:
         values = np.append(n_rows, [np.nan, 1.0])
     else:
         values = np.append(np.log(n_rows) / _compute_scale(np.log(n_rows), n_rows), [0.0, 0.0])
-    features = _name_features(column, ["frequency"], is_plain)
+    features = _name_features(column, ["frequency"], for_trees)
     table = CategoryTable(features, keys, values.astype(np.float32).reshape(1, -1, 1))
     return table, _pack_names(counts, kept)
 
@@ -159,8 +166,8 @@ def _choose_labels(sums: TargetSums) -> list[object]:
     return [*sums.labels[np.sort(largest)]]
 
 
-def _name_features(column: str, statistics: Sequence[str], is_plain: bool) -> list[str]:
-    if is_plain:  # LightGBM rejects feature names that contain a colon, and changes spaces.
+def _name_features(column: str, statistics: Sequence[str], for_trees: bool) -> list[str]:
+    if for_trees:  # LightGBM rejects feature names that contain a colon, and changes spaces.
         return [f"{column}.{each.replace(' ', '_')}" for each in statistics]
     return [f"{column}: {each}" for each in statistics]
 

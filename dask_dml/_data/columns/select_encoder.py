@@ -527,6 +527,8 @@ def _choose_high_cardinality(
     )
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
+    if not len(table.keys):
+        reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
     return EncoderChoice(name, encoder, reason, table_names=names, target_means=means)
 

@@ -32,6 +32,7 @@ _ALL_GROUPS = np.ones(N_GROUPS, bool)
 _MIN_SMOOTHING = 0.1
 _MAX_SMOOTHING = 1_000.0
 _TYPICAL_SMOOTHING = 20.0
+_SIGNIFICANT_ERRORS = 3.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -212,22 +213,40 @@ def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Arr
 def estimate_smoothing(moments: Moments) -> float:
     """Estimate the best ``smooth``: the variance within categories over that between them.
 
-    This is the credibility constant of Bühlmann (1967). The variance between categories is the
-    covariance of two rows of one category. scikit-learn's "auto" does not suit ids, since it
-    trusts a category completely if its few rows happen to agree.
+    This is the credibility constant of Bühlmann (1967). scikit-learn's "auto" does not suit ids,
+    since it trusts a category completely if its few rows happen to agree.
+    """
+    correlation, _ = _estimate_correlation(moments, _TYPICAL_SMOOTHING)
+    if correlation <= 0.0:
+        return _MAX_SMOOTHING
+    return float(np.clip(1.0 / correlation - 1.0, _MIN_SMOOTHING, _MAX_SMOOTHING))
+
+
+def differ_significantly(moments: Moments) -> bool:
+    """Whether the categories' means differ by more than chance, be it by much or by little."""
+    estimates = (
+        _estimate_correlation(moments, each) for each in (_TYPICAL_SMOOTHING, _MAX_SMOOTHING)
+    )
+    return any(correlation > _SIGNIFICANT_ERRORS * error for correlation, error in estimates)
+
+
+def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float]:
+    """Return the correlation of two rows of one category, and its standard error if it is zero.
+
+    The categories get the weights that would be best if ``smooth`` were right.
     """
     overall = _pool_all(moments)
     has_pairs = moments.weight > 1
     if not (has_pairs.any() and 0.0 < overall.variance < np.inf):
-        return _MAX_SMOOTHING
+        return 0.0, np.inf
     n_rows = moments.weight[has_pairs]
     n_pairs = n_rows * (n_rows - 1)
     deviations = moments.mean[has_pairs] - overall.mean
     covariances = deviations**2 - moments.scatter[has_pairs] / n_pairs
-    between = np.average(covariances, weights=n_pairs / (n_rows + _TYPICAL_SMOOTHING) ** 2)
-    if between <= 0.0:
-        return _MAX_SMOOTHING
-    return float(np.clip(overall.variance / between - 1.0, _MIN_SMOOTHING, _MAX_SMOOTHING))
+    weights = n_pairs / (n_rows + smooth) ** 2
+    correlation = np.average(covariances, weights=weights) / overall.variance
+    error = np.sqrt(2.0 * np.sum(weights**2 / n_pairs)) / weights.sum()
+    return float(correlation), float(error)
 
 
 def _pool_all(moments: Moments) -> Moments:
