@@ -205,13 +205,13 @@ class Problem:
         preconditioner = None
         if preconditioner_point is not None:
             preconditioner = Preconditioner(
-                self._theta(preconditioner_point), self.multiplier, self._strengths
+                self._theta(preconditioner_point), self.multiplier, self.strengths
             )
         rows = order, share, gram_fraction, columns, gram_dtype, preconditioner, draw
         return Request(self.loss, self._theta(point), self.center, *rows, ask.description)
 
     @property
-    def _strengths(self) -> Array:
+    def strengths(self) -> Array:
         """Second derivatives of the penalty, shape (q,)."""
         strengths = np.full(self.n_terms, self.penalty.strength)
         if self.fit_intercept:
@@ -257,7 +257,7 @@ class Problem:
         scale = self.scale if terms is None else self.scale[terms]
         n_outputs, n_terms = self.loss.n_outputs, len(scale)
         hessian = (self.multiplier * gram).reshape(n_outputs, n_terms, n_outputs, n_terms)
-        diagonal = self._strengths if terms is None else self._strengths[terms]
+        diagonal = self.strengths if terms is None else self.strengths[terms]
         outputs, indices = np.arange(n_outputs), np.arange(n_terms)
         hessian[outputs[:, None], indices, outputs[:, None], indices] += diagonal
         hessian /= scale[:, None, None]
@@ -360,7 +360,7 @@ class Problem:
 
         ``diag(convexity)`` is a lower bound on the objective's Hessian.
         """
-        return np.tile(self._strengths / self.scale**2, self.loss.n_outputs)
+        return np.tile(self.strengths / self.scale**2, self.loss.n_outputs)
 
     @property
     def norm_weights(self) -> Array:
