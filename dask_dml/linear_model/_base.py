@@ -38,6 +38,7 @@ from dask_dml.linear_model._objective.queries import (
     check_blocks,
 )
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
+from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.minimize import Outcome, bound_rounding
 from dask_dml.linear_model._solvers.protocol import Minimiser, SolverState
 
@@ -255,7 +256,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         )
         has_moments = len(source.feature_names) <= self._max_moment_features()
         with_moments = has_whole_rows and plan.is_default and has_moments
-        summary = self._summarise_data(run, fraction, with_moments)
+        is_wide = len(source.feature_names) > PRECONDITIONED_FEATURES
+        with_predecessors = is_wide and has_whole_rows and not self._needs_newton
+        summary = self._summarise_data(run, fraction, with_moments, with_predecessors)
         outcomes: list[Outcome] = []
         for total in summary.total.split_targets():
             weighted, encoder = self._encode_target(total)
@@ -280,10 +283,16 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         return outcomes
 
     def _summarise_data(
-        self, run: Run, fraction: float = 0.0, with_moments: bool = False
+        self,
+        run: Run,
+        fraction: float = 0.0,
+        with_moments: bool = False,
+        with_predecessors: bool = False,
     ) -> RoundResult[LinearDataSummary]:
         kind, names = self._target_kind, run.source.feature_names
-        return run.summarise(LinearDataSummaryQuery(kind, names, fraction, with_moments))
+        return run.summarise(
+            LinearDataSummaryQuery(kind, names, fraction, with_moments, with_predecessors)
+        )
 
     def _choose_sample_fraction(self, source: Source) -> float:
         """Return the fraction of rows to subsample for an initial fit in this process.

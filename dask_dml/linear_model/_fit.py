@@ -31,7 +31,13 @@ from dask_dml.core._estimator import Run
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._objective.queries import LinearDataSummary
 from dask_dml.linear_model._objective.request import Ask, Request
-from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_solver, has_short_rows
+from dask_dml.linear_model._solvers.auto import (
+    choose_for_grid,
+    choose_preconditioned,
+    choose_solver,
+    has_short_rows,
+    needs_preconditioner,
+)
 from dask_dml.linear_model._solvers.executor_wrappers import (
     LocalSample,
     PreconditionedSums,
@@ -48,6 +54,7 @@ from dask_dml.linear_model._solvers.minimize import (
 )
 from dask_dml.linear_model._solvers.newton import Newton, ResidualNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser
+from dask_dml.linear_model._solvers.two_level import build_preconditioner
 
 # Default fraction of the rows in the subsample, and its maximum size in bytes.
 _SAMPLE_FRACTION = 1 / 32
@@ -194,6 +201,11 @@ def solve(
             solver, why = method, "the only one for this model"
         elif has_whole_rows:
             solver, why = choose_solver(method, *goal, kept_fraction)
+            predecessors = summary.total.predecessors
+            if predecessors is not None and needs_preconditioner(method, problem):
+                passes += 1.0
+                if preconditioner := build_preconditioner(executor, problem, predecessors):
+                    solver, why = choose_preconditioned(*goal, preconditioner)
         else:
             widths = [stop - start for start, stop in pairwise(columns.edges)]
             solver, why = choose_for_grid(method, *goal, widths)

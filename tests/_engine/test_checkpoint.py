@@ -12,6 +12,7 @@ import fsspec
 import numpy as np
 import pandas as pd
 import pytest
+import scipy.sparse
 from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 
@@ -180,6 +181,16 @@ def test_several_interruptions_of_one_fit(tmp_path):
     assert list(model.faults_["round"]) == [1, 4, 5]
     assert model.faults_["when"].is_monotonic_increasing
     assert model.faults_["when"].dt.tz is not None
+
+
+@pytest.mark.slow
+def test_a_resumed_fit_rebuilds_the_same_preconditioner(tmp_path):
+    wide = scipy.sparse.hstack([X, scipy.sparse.eye(len(X), 1300, k=1200)], format="csr")
+    expected = LogisticRegression(runtime=LOCAL).fit(wide, TWO)
+    assert "preconditioner" in expected.history_.attrs["why"]
+    model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
+    interrupt(model, 3, wide, TWO)
+    assert_same_fit(model.fit(wide, TWO), expected)
 
 
 @pytest.mark.sampled(1)

@@ -29,6 +29,15 @@ def test_rows_of_this_process(client, problem, local, same_bits, sparse, target)
 
 
 @pytest.mark.slow
+def test_workers_sum_the_same_preconditioner(client, problem, local, same_bits, sparse):
+    one_hot = scipy.sparse.eye(1300, format="csr")[np.arange(sparse.shape[0]) % 200]
+    wide = scipy.sparse.hstack([sparse, one_hot], format="csr")
+    fitted = LogisticRegression().fit(wide, problem.three, problem.weight)
+    assert "preconditioner" in fitted.history_.attrs["why"]
+    same_bits(fitted, LogisticRegression(runtime=local).fit(wide, problem.three, problem.weight))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True], ids=["lazy", "persisted"])
 def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse, persisted):
     data = da.from_array(sparse, chunks=(128, -1), asarray=False), problem.lazy(problem.two)

@@ -35,6 +35,7 @@ from dask_dml._loss.losses import (
     LossTerms,
     SquaredLoss,
 )
+from dask_dml._matrix.column_groups import compute_predecessors
 from dask_dml._matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._matrix.sampling import sample_rows
 from dask_dml._matrix.statistics import Moments
@@ -161,12 +162,22 @@ class LinearDataSummary(DataSummary):
 
     sample: tuple[RawBlock, ...] = ()  # rows drawn from each block, in block order
     moments: JointMoments | None = None  # moments of the features and target, for least squares
+    # Reveals the one-hot groups of sparse or categorical data; see `compute_predecessors`.
+    predecessors: NDArray[np.intp] | None = None
 
     def __add__(self, other: Self) -> Self:
         moments = None
         if self.moments is not None and other.moments is not None:
             moments = self.moments + other.moments
-        return replace(super().__add__(other), sample=self.sample + other.sample, moments=moments)
+        predecessors = None
+        if self.predecessors is not None and other.predecessors is not None:
+            predecessors = np.maximum(self.predecessors, other.predecessors)
+        return replace(
+            super().__add__(other),
+            sample=self.sample + other.sample,
+            moments=moments,
+            predecessors=predecessors,
+        )
 
     def split_targets(self) -> list[Self]:
         summaries = super().split_targets()
@@ -180,7 +191,8 @@ class LinearDataSummary(DataSummary):
     @property
     def nbytes(self) -> int:
         sampled = sum(rows.y.nbytes + matrix_nbytes(rows.X) for rows in self.sample)
-        return super().nbytes + sampled + (0 if self.moments is None else self.moments.nbytes)
+        optional = (self.moments, self.predecessors)
+        return super().nbytes + sampled + sum(part.nbytes for part in optional if part is not None)
 
 
 @dataclass(frozen=True)
@@ -189,6 +201,7 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
     sample_fraction: float = 0.0
     with_moments: bool = False
+    with_predecessors: bool = False
 
     is_bulky = True  # the subsample can be large
 
@@ -207,6 +220,8 @@ class LinearDataSummaryQuery(DataSummaryQuery):
             )
         if self.with_moments:
             summary = replace(summary, moments=block_moments(block.X, block.y, weight))
+        if self.with_predecessors and not isinstance(block.X, np.ndarray):
+            summary = replace(summary, predecessors=compute_predecessors(block.X))
         return summary
 
     def finish(self, total: DataSummary) -> LinearDataSummary:

@@ -27,6 +27,11 @@ from dask_dml.linear_model._solvers.newton import Newton, SampleNewton
 from dask_dml.linear_model._solvers.protocol import Goal, Minimiser, SolverState
 from dask_dml.linear_model._solvers.proximal import ProximalLBFGS, ProximalNewton
 from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
+from dask_dml.linear_model._solvers.two_level import (
+    MIN_CURVATURE_RATIO,
+    TwoLevelPreconditioner,
+    compute_curvature_ratios,
+)
 
 A = TypeVar("A", bound=SolverState)
 B = TypeVar("B", bound=SolverState)
@@ -58,6 +63,9 @@ class SolverChain(Generic[A, B]):
     # `MAX_ITER` if the second solver only bounds the gap and takes no steps.
     after: frozenset[str] = frozenset({CONVERGED})
     label: str = ""  # name of the chain; defaults to the first solver's name
+    # Saves a pass if the second solver starts by asking for the first one's last gradient. Both
+    # must ask only for gradients of all rows.
+    reuses_gradient: bool = False
 
     @property
     def name(self) -> str:
@@ -86,6 +94,9 @@ class SolverChain(Generic[A, B]):
             reason = "" if is_second else first.reason
             if is_second:
                 second = self.second.start(first.point)
+                if self.reuses_gradient and np.array_equal(self.ask(state).point, first.point):
+                    switched = replace(state, first=first, second=second, is_second=True)
+                    return self.tell(switched, evaluation)
         return SolverChainState(
             current.point,
             current.value,
@@ -156,6 +167,14 @@ _DEFAULT_ITERATIONS, _LBFGS_ITERATIONS = 100, 1000
 # A first-order method may underestimate its optimality gap, so its tolerance is also multiplied by
 # this factor.
 _SAFETY_FACTOR = 0.1
+# Sparse or categorical data with more features than this may get a `TwoLevelPreconditioner`.
+PRECONDITIONED_FEATURES = _NEWTON_COORDINATES
+# With fewer rows than features, unpreconditioned steps stay in the row space of X. That is worth
+# more, unless the loss has on average at most this many times the curvature of the penalty.
+_MAX_UNDERDETERMINED_RATIO = 3.0
+# If one row has over this many times the curvature of the penalty, the penalty bounds the gap so
+# loosely that a full Hessian takes fewer passes.
+_MAX_ROW_RATIO = 1000.0
 
 
 class Choice(NamedTuple):
@@ -189,6 +208,56 @@ def choose_solver(
     if name in ("newton", "block-newton"):
         return Choice(Newton(goal), why)
     return Choice(_by_gradients(name, problem, goal), why)
+
+
+def needs_preconditioner(name: str, problem: Problem) -> bool:
+    """Whether `choose_preconditioned` should solve this problem, whose data are wide and sparse."""
+    penalty = problem.penalty
+    allows_lbfgs = name == "lbfgs" or (name == "auto" and not has_short_rows(problem))
+    if not (allows_lbfgs and penalty.is_smooth and penalty.strength > 0.0):
+        return False
+    ratios = compute_curvature_ratios(problem)
+    if not ratios.max() > MIN_CURVATURE_RATIO:
+        return False
+    is_used = ratios > 0.0
+    if problem.summary.n_rows < np.count_nonzero(is_used):
+        return bool(ratios[is_used].mean() <= _MAX_UNDERDETERMINED_RATIO)
+    n_nonzero = problem.summary.n_rows * _nonzero_fractions(problem)
+    is_weakly_penalised = np.median(ratios[is_used] / n_nonzero[is_used]) > _MAX_ROW_RATIO
+    return not (is_weakly_penalised and problem.has_affordable_hessian)
+
+
+def choose_preconditioned(
+    problem: Problem, tol: float, max_iter: int, preconditioner: TwoLevelPreconditioner
+) -> Choice:
+    """Choose preconditioned L-BFGS, which runs until the penalty bounds its optimality gap."""
+    if max_iter == _DEFAULT_ITERATIONS:
+        max_iter = _LBFGS_ITERATIONS
+    goal = Goal.from_problem(problem, tol, max_iter)
+    until_certified = replace(
+        _stopping_early(goal), tol=0.0, intercept_coupling=_estimate_intercept_coupling(problem)
+    )
+    lbfgs = LBFGS(until_certified, preconditioner=preconditioner)
+    why = (
+        f"{problem.summary.n_rows:,} rows and {problem.n_coordinates:,} coefficients: too many for "
+        "Hessians, so that of the frequent features serves as preconditioner"
+    )
+    solver = _with_certificate(lbfgs, problem, goal, reuses_gradient=True)
+    if problem.has_affordable_hessian and not _is_certified_by_penalty(problem, goal):
+        # Newton's method runs only if rounding errors in the gradient keep that bound above `tol`.
+        solver = SolverChain(solver, Newton(goal), tol)
+    return Choice(solver, why)
+
+
+def _estimate_intercept_coupling(problem: Problem) -> float:
+    """Estimate `Goal.intercept_coupling`.
+
+    A feature's gradient changes with the intercept's by the feature's mean, weighted by the
+    curvature of each row. That is taken to be within a standard deviation of the plain mean.
+    """
+    summary = problem.summary
+    mean_square = np.sum((summary.mean - problem.center) ** 2) + summary.variance.max()
+    return float(0.5 * mean_square * problem.scale[-1] ** 2 / problem.penalty.strength)
 
 
 def choose_for_grid(
@@ -421,7 +490,9 @@ def _is_fully_penalised(problem: Problem, goal: Goal) -> bool:
     return bool((is_penalised | problem.free_directions.any(axis=0)).all())
 
 
-def _with_certificate(solver: Minimiser[Any], problem: Problem, goal: Goal) -> Minimiser[Any]:
+def _with_certificate(
+    solver: Minimiser[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
+) -> Minimiser[Any]:
     """Follow `solver` with a `GapCertificate`, which bounds the optimality gap from gradients.
 
     This is done only if the intercepts are unpenalised and all other coefficients are penalised.
@@ -431,4 +502,10 @@ def _with_certificate(solver: Minimiser[Any], problem: Problem, goal: Goal) -> M
     if not len(free) or not _is_fully_penalised(problem, goal):
         return solver
     certificate = GapCertificate(goal, problem.absolute_weights, free)
-    return SolverChain(solver, certificate, goal.tol, after=frozenset({CONVERGED, MAX_ITER}))
+    return SolverChain(
+        solver,
+        certificate,
+        goal.tol,
+        after=frozenset({CONVERGED, MAX_ITER}),
+        reuses_gradient=reuses_gradient,
+    )

@@ -223,6 +223,8 @@ class LBFGS(Minimiser[WolfeState]):
     n_rows: int = 1  # number of rows in the training data; only needed for fitting subsamples
     # The solver gives up if it finds that the Hessian's condition number exceeds this.
     max_condition: float = np.inf
+    # Multiplies a gradient by a fixed, positive definite approximation of the inverse Hessian.
+    preconditioner: Callable[[Array], Array] | None = None
     name: str = "lbfgs"
 
     def start(self, point: Array) -> WolfeState:
@@ -263,12 +265,14 @@ class LBFGS(Minimiser[WolfeState]):
         return self.goal.check(state, obstacle=obstacle)
 
     def _precondition(self, gradient: Array) -> Array:
-        """Return the step that this gradient would give if the features were centred.
+        """Apply `preconditioner`, or else return the step that centred features would give.
 
         One-hot encoded features are not centred, so that they stay sparse. Their sum is then
         collinear with the intercept, and L-BFGS would need about twice as many iterations without
         this correction.
         """
+        if self.preconditioner is not None:
+            return self.preconditioner(gradient)
         offsets = self.goal.offsets
         if offsets is None:
             return gradient

@@ -286,6 +286,7 @@ def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal)
     """
     is_penalised = goal.convexity > 0.0
     gap = _strong_gap(gradient[is_penalised], goal.convexity[is_penalised])
+    gap += goal.intercept_coupling * float(np.sum(gradient[~is_penalised] ** 2))
     return gap + 10.0 * expected <= goal.tol_by_penalty * value
 
 

@@ -54,6 +54,9 @@ class Goal:
     # A second tolerance, for first-order methods. They may also stop once the penalty's strong
     # convexity proves that the relative gap is this small; see `is_gap_certified`. 0 disables it.
     tol_by_penalty: float = 0.0
+    # Moving the intercepts to their optimum changes the other gradients. This is about how much
+    # that adds to the bound on the gap, per unit of the intercepts' squared gradient.
+    intercept_coupling: float = 0.0
     # For sparse X, `n_stored` and `implied_extent` give tighter bounds on how much a step can
     # change a raw prediction.
     n_stored: int | None = None  # maximum number of stored entries in a row

@@ -1,0 +1,205 @@
+"""A two-level preconditioner for sparse or categorical data with too many features for a Hessian.
+
+The one-hot columns of a feature add up to the intercept's column, so along their sum only the
+penalty has curvature. A diagonal preconditioner overestimates that curvature by orders of
+magnitude. This one uses the Hessian of a small *coarse* problem, which keeps the features of most
+curvature and merges the other categories of each one-hot group into one. The diagonal serves only
+for what is left. See `docs/solvers.md`.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+import numpy as np
+import scipy.linalg
+import scipy.sparse
+from numpy.typing import NDArray
+
+from dask_dml._engine.blas import single_threaded_blas
+from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
+from dask_dml._engine.query import Executor
+from dask_dml._loss.losses import SquaredLoss
+from dask_dml._matrix.column_groups import (
+    NO_COLUMN,
+    label_groups,
+    merge_columns,
+)
+from dask_dml._matrix.operations import Csr, is_csr, row_counts
+from dask_dml._utils.typing import Array
+from dask_dml.linear_model._objective.block_sums import Statistics, sum_block
+from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.request import Request
+
+# The diagonal suffices for a feature unless its loss has this many times the penalty's curvature.
+MIN_CURVATURE_RATIO = 10.0
+# The coarse problem keeps at most this many features, and merges at most this many groups.
+_MAX_KEPT = 1000
+_MAX_GROUPS = 400
+# Every block returns a Gram matrix, so small blocks keep fewer features: the matrix has at most
+# this many entries for each value that a block can store.
+_ENTRIES_PER_VALUE = 4
+# A group is nearly collinear with the intercept only if it covers this fraction of the rows.
+_MIN_COVERAGE = 0.5
+# Long CSR rows are subsampled, so that the Gram matrix takes about `_PRODUCTS_PER_VALUE` products
+# for each stored value. The subsample has at least `_MIN_ROWS_PER_TERM` rows for each coarse term.
+_PRODUCTS_PER_VALUE = 8
+_MIN_ROWS_PER_TERM = 10
+# The coarse Hessian's diagonal is raised by this fraction, which exceeds its rounding errors.
+_JITTER = 1e-10
+
+
+@dataclass(frozen=True, slots=True)
+class CoarseQuery(EncodedQuery[Statistics]):
+    """Evaluates `request` on merged columns; see `merge_columns` for `destinations`."""
+
+    request: Request
+    destinations: NDArray[np.intp]
+    min_fraction: float  # at least this fraction of the rows is evaluated
+
+    what = "Hessian of the frequent features"
+    is_aggregate = True
+
+    def evaluate(self, block: EncodedBlock) -> Statistics:
+        merged = merge_columns(block.X, self.destinations)
+        request = self.request
+        if is_csr(block.X) and block.X.nnz:
+            n_products = 0.5 * float(np.sum((row_counts(merged) + 1) ** 2))
+            affordable = _PRODUCTS_PER_VALUE * block.X.nnz / n_products
+            request = replace(request, share=min(max(affordable, self.min_fraction), 1.0))
+        return sum_block(request, block._replace(X=merged))
+
+    def finish(self, total: Statistics) -> Statistics:
+        return total.with_gram()
+
+    @property
+    def nbytes(self) -> int:
+        return self.request.nbytes + self.destinations.nbytes
+
+    @property
+    def result_nbytes(self) -> int:
+        return self.request.result_nbytes
+
+
+@dataclass(frozen=True, eq=False)
+class TwoLevelPreconditioner:
+    """Approximates the inverse Hessian of the intercept-only model, with m coarse terms."""
+
+    problem: Problem
+    merge: Csr  # adds up the terms that form each coarse term, shape (m, q)
+    factors: tuple[Array, ...]  # lower Cholesky factor of each output's coarse Hessian
+    diagonals: Array  # diagonal of each output's Hessian, shape (K, q)
+
+    def __call__(self, gradient: Array) -> Array:
+        """Precondition a gradient, in the solver's coordinates."""
+        scale = self.problem.scale
+        slopes = self.problem.remove_shifts(gradient.reshape(-1, len(scale)) * scale)
+        steps = slopes / self.diagonals
+        for output, factor in enumerate(self.factors):
+            coarse = self.merge @ slopes[output]
+            exact = scipy.linalg.cho_solve((factor, True), coarse, check_finite=False)
+            by_diagonal = coarse / (self.merge @ self.diagonals[output])
+            steps[output] += self.merge.T @ (exact - by_diagonal)
+        return (self.problem.remove_shifts(steps) * scale).ravel()
+
+
+def build_preconditioner(
+    executor: Executor, problem: Problem, predecessors: NDArray[np.intp]
+) -> TwoLevelPreconditioner | None:
+    """Build the preconditioner of a problem with an L2 penalty, in one pass.
+
+    It depends only on the data, so a resumed fit builds the same one again. Returns None if the
+    sums are not a Gram matrix, which leaves it to the solver to report overflow or a faulty worker.
+    """
+    groups = label_groups(predecessors)
+    squares = problem.summary.feature_moments.sum_of_squares(problem.center)
+    destinations = _select_coarse_features(problem, groups)
+    kept = np.flatnonzero(destinations != NO_COLUMN)
+    shape = int(destinations.max()) + 1, len(destinations)
+    merge = scipy.sparse.csr_array((np.ones(len(kept)), (destinations[kept], kept)), shape)
+    center = merge @ problem.center
+    if problem.fit_intercept:
+        merge = scipy.sparse.block_diag([merge, np.ones((1, 1))], format="csr")
+        squares = np.append(squares, problem.summary.weight)
+    request = Request(SquaredLoss(), np.zeros((1, merge.shape[0])), center, order=2)
+    min_fraction = _MIN_ROWS_PER_TERM * merge.shape[0] / problem.summary.n_rows
+    gram = executor.ask(CoarseQuery(request, destinations, min_fraction)).total.gram
+    assert gram is not None
+    gram = _restore_outliers(gram, problem, destinations)
+    curvatures = _compute_curvatures(problem)
+    strengths = problem.strengths
+    try:
+        factors = tuple(_factorise(each * gram, merge @ strengths) for each in curvatures)
+    except (scipy.linalg.LinAlgError, ValueError):
+        return None
+    diagonals = np.outer(curvatures, squares) + strengths
+    return TwoLevelPreconditioner(problem, merge, factors, diagonals)
+
+
+def compute_curvature_ratios(problem: Problem) -> Array:
+    """Return the loss's typical curvature along each feature, divided by the L2 penalty's."""
+    squares = problem.summary.feature_moments.sum_of_squares(problem.center)
+    steepness = problem.multiplier * problem.typical_hessian
+    return np.asarray(steepness * squares / problem.penalty.strength)
+
+
+def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return the coarse feature that each feature is added to, or `NO_COLUMN`."""
+    summary = problem.summary
+    # By the Cauchy-Schwarz inequality, a feature is nonzero in at least this fraction of the rows.
+    mean_squares = summary.variance + summary.mean**2
+    frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
+    coverage = np.bincount(groups, frequencies)
+    merged = _select_largest(coverage, _MAX_GROUPS)
+    merged = merged[coverage[merged] >= _MIN_COVERAGE]
+
+    block_values = summary.longest_row * summary.n_rows // len(summary.row_chunks)
+    n_entries = min(_ENTRIES_PER_VALUE * block_values, _MAX_KEPT**2 // problem.loss.n_outputs)
+    is_kept = np.zeros(len(groups), dtype=bool)
+    ratios = compute_curvature_ratios(problem)
+    is_kept[_select_largest(ratios, max(math.isqrt(n_entries), 1))] = True
+    is_kept &= ratios > MIN_CURVATURE_RATIO
+
+    # The first of a group's merged features stands for all of them.
+    rest = np.flatnonzero(np.isin(groups, merged) & ~is_kept)
+    firsts = rest[np.searchsorted(groups[rest], groups[rest])]
+    is_kept[firsts] = True
+    destinations = np.where(is_kept, np.cumsum(is_kept) - 1, NO_COLUMN)
+    destinations[rest] = destinations[firsts]
+    return destinations
+
+
+def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.intp]) -> Array:
+    """Raise the diagonal where a subsample has missed most of a feature's sum of squares.
+
+    Indicators are left alone: they have no outliers, and their groups must stay collinear.
+    """
+    summary = problem.summary
+    is_indicator = (summary.lower == 0.0) & (summary.upper == 1.0)
+    columns = np.flatnonzero((destinations != NO_COLUMN) & ~is_indicator)
+    expected = np.zeros(len(gram))
+    squares = summary.feature_moments.sum_of_squares(problem.center)
+    np.maximum.at(expected, destinations[columns], squares[columns])
+    missing = expected - np.diagonal(gram)
+    return gram + np.diag(np.where(missing > 0.5 * expected, missing, 0.0))
+
+
+def _select_largest(values: Array, count: int) -> NDArray[np.intp]:
+    return np.argsort(-values, kind="stable")[:count]
+
+
+def _compute_curvatures(problem: Problem) -> Array:
+    """Return, for each output, the factor that turns the Gram matrix into the loss's Hessian."""
+    if not problem.loss.shift_invariant:
+        return np.full(problem.loss.n_outputs, problem.multiplier * problem.typical_hessian)
+    # Up to a shift of all outputs, ``diag(p)`` has the same inverse as ``diag(p) - p p^T``.
+    summary = problem.summary
+    frequencies = np.maximum(summary.class_weight / summary.weight, 1.0 / summary.n_rows)
+    return problem.multiplier * frequencies
+
+
+def _factorise(loss_hessian: Array, strengths: Array) -> Array:
+    hessian = loss_hessian + np.diag(strengths + _JITTER * np.diagonal(loss_hessian))
+    with single_threaded_blas():
+        return np.asarray(scipy.linalg.cholesky(hessian, lower=True))
