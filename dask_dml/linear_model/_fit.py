@@ -28,7 +28,7 @@ from dask_dml._engine.query import PrecomputedSums, RoundResult
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Run
-from dask_dml.linear_model._objective.problem import Problem
+from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._objective.queries import LinearDataSummary
 from dask_dml.linear_model._objective.request import Ask, Request
 from dask_dml.linear_model._solvers.auto import (
@@ -82,6 +82,7 @@ def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> fl
         drawn <= _MAX_SAMPLE_FRACTION * n_rows
         and drawn * row_nbytes <= _MAX_SAMPLE_BYTES
         and n_rows * n_columns >= _MIN_VALUES
+        and n_columns <= SMALL_HESSIAN_COORDINATES  # a subsample is solved with Hessians
     )
     return drawn / n_rows if worth_it else 0.0
 

@@ -74,6 +74,10 @@ def test_the_sample_has_a_share_of_the_rows_that_pays_off(n_rows, n_columns, dra
     )
 
 
+def test_no_sample_is_drawn_of_short_rows_with_too_many_features_to_solve_it():
+    assert choose_sample_fraction(10_000_000, 10_000, row_nbytes=300.0) == 0.0
+
+
 @pytest.mark.slow
 def test_the_sample_has_its_share_of_every_block_and_is_the_same_again(higgs):
     X, y = higgs
