@@ -52,11 +52,11 @@ def _split_parquet(file: File) -> list[Any]:
 
 
 def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:
-    file, groups, _ = part
+    file = part.file
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         present = [name for name in names if name in reader.schema_arrow.names]
-        table = reader.read_row_groups(groups, columns=present, use_threads=False)
+        table = reader.read_row_groups(part.row_groups, columns=present, use_threads=False)
     frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)
     for name in file.folders.keys() - present:
         frame[name] = file.folders[name]

@@ -7,12 +7,10 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
-from itertools import pairwise
 from operator import add
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import fsspec
-import numpy as np
 import pandas as pd
 from dask.dataframe.utils import clear_known_categories
 from dask.delayed import delayed
@@ -43,16 +41,13 @@ from dask_dml._data.io.file_schema import (
     shorten_list,
 )
 from dask_dml._data.io.notation import ATTRIBUTE, Notation, as_attrs
+from dask_dml._data.io.parquet import ParquetPart, split_file
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IngestError, StoreExistsError
 
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
-# The row groups of a Parquet file are combined into parts of about this many uncompressed bytes.
-_PART_BYTES = 64 * 2**20
-# The data for one partition: (Parquet file, indices of the row groups, index of the first row).
-_ParquetPart: TypeAlias = tuple[File, list[int], int]
 
 
 class OpenedTable(NamedTuple):
@@ -324,29 +319,20 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     is_decimal = arrow("types").is_decimal
     fields = [each.with_type(pa.float64()) if is_decimal(each.type) else each for each in types]
     schema = replace(schema, types=pa.schema(fields))
-    meta = clear_known_categories(_read_parquet(parts[0], names, schema, of_folders)[:0])
+    no_rows = replace(parts[0], row_groups=range(0))
+    meta = clear_known_categories(_read_parquet(no_rows, names, schema, of_folders))
     frame = dd.from_map(
         _read_parquet, parts, columns=names, schema=schema, of_folders=of_folders, meta=meta
     )
     return OpenedTable(frame, parts, verbatim)
 
 
-def scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
-    """Read a Parquet file's footer, and return a list of partitions and the file's schema.
-
-    Consecutive row groups are combined into partitions of about `_PART_BYTES`.
-    """
+def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
+    """Read a Parquet file's footer, and return a list of partitions and the file's schema."""
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         schema, metadata = reader.schema_arrow, reader.metadata
     groups = [metadata.row_group(i) for i in range(metadata.num_row_groups)]
-    n_bytes = np.cumsum([0, *(group.total_byte_size for group in groups)])
-    first_rows = np.cumsum([0, *(group.num_rows for group in groups)]).tolist()
-    starts = np.unique(n_bytes[:-1] // _PART_BYTES, return_index=True)[1].tolist() or [0]
-    parts = [
-        (file, list(range(start, end)), first_rows[start])
-        for start, end in pairwise([*starts, len(groups)])
-    ]
     with_nulls = {
         column.path_in_schema.partition(".")[0]
         for group in groups
@@ -359,7 +345,7 @@ def scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
     attrs = {
         name: text for name, text in of_pandas.get("attributes", {}).items() if name == ATTRIBUTE
     }
-    return parts, _ParquetSchema(
+    return split_file(file, metadata, schema), _ParquetSchema(
         schema.remove_metadata(),
         frozenset(with_nulls),
         index[0] if len(index) == 1 else None,
@@ -368,7 +354,7 @@ def scan_parquet(file: File) -> tuple[list[_ParquetPart], _ParquetSchema]:
 
 
 def _read_parquet(
-    part: _ParquetPart,
+    part: ParquetPart,
     columns: Sequence[str],
     schema: _ParquetSchema,
     of_folders: Mapping[str, ColumnType],
@@ -380,10 +366,10 @@ def _read_parquet(
     pa, types, index = arrow(), arrow("types"), schema.index
     names = [name for name in columns if name not in of_folders]
     names += [index] if isinstance(index, str) else []
-    file, groups, first_row = part
+    file = part.file
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
-        table = reader.read_row_groups(groups, columns=names, use_threads=False)
+        table = reader.read_row_groups(part.row_groups, columns=names, use_threads=False)
     # All parts must get the same dtypes, whether or not this particular part contains nulls.
     fields, dtypes = [], {}
     for field in map(schema.types.field, names):
@@ -403,7 +389,7 @@ def _read_parquet(
     if isinstance(index, str):
         frame = frame.set_index(index)
     elif index is not None:
-        first = index["start"] + first_row * index["step"]
+        first = index["start"] + part.first_row * index["step"]
         stop = first + len(frame) * index["step"]
         frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
     frame.attrs.update(schema.attrs)
@@ -411,7 +397,7 @@ def _read_parquet(
 
 
 def _read_parquet_verbatim(
-    part: _ParquetPart,
+    part: ParquetPart,
     columns: Sequence[str],
     schema: _ParquetSchema,
     of_folders: Mapping[str, ColumnType],

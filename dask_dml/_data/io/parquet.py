@@ -1,0 +1,88 @@
+"""Splits Parquet files into parts by the memory that their values take once they are decoded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._data.io.file_schema import File, arrow
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+# Row groups are combined into parts of at most this many decoded bytes.
+PART_BYTES = 64 * 2**20
+_OFFSET_BYTES = 8
+_PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
+
+
+@dataclass(frozen=True)
+class ParquetPart:
+    """Consecutive row groups of a file, which are read as one partition."""
+
+    file: File
+    row_groups: range
+    first_row: int
+    decoded_bytes: int
+
+
+def split_file(file: File, metadata: pq.FileMetaData, schema: pa.Schema) -> list[ParquetPart]:
+    """Combine the row groups of a file into parts. An empty file has one part."""
+    is_dictionary = arrow("types").is_dictionary
+    # Our reader decodes dictionaries, since they differ from one row group to the next.
+    types = {
+        field.name: field.type.value_type if is_dictionary(field.type) else field.type
+        for field in schema
+    }
+    parts = []
+    start = 0
+    first_row = 0
+    part_bytes = 0
+    for group, group_bytes in enumerate(estimate_decoded_bytes(metadata, types).tolist()):
+        if part_bytes and part_bytes + group_bytes > PART_BYTES:
+            parts.append(ParquetPart(file, range(start, group), first_row, part_bytes))
+            first_row += sum(metadata.row_group(each).num_rows for each in range(start, group))
+            start = group
+            part_bytes = 0
+        part_bytes += group_bytes
+    return [*parts, ParquetPart(file, range(start, metadata.num_row_groups), first_row, part_bytes)]
+
+
+def estimate_decoded_bytes(
+    metadata: pq.FileMetaData, types: Mapping[str, pa.DataType]
+) -> NDArray[np.int64]:
+    """Estimate for each row group how much memory the columns in ``types`` take.
+
+    Parquet's own "uncompressed size" will not do: it counts a few bits for a repeated value.
+    """
+    sizes_bytes = np.zeros(metadata.num_row_groups, np.int64)
+    for number in range(metadata.num_row_groups):
+        group = metadata.row_group(number)
+        for chunk in map(group.column, range(group.num_columns)):
+            path = chunk.path_in_schema
+            name = path if path in types else path.partition(".")[0]
+            if name in types:
+                sizes_bytes[number] += _estimate_chunk_bytes(chunk, types[name])
+    return sizes_bytes
+
+
+def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> int:
+    from pyarrow import types
+
+    n_values: int = chunk.num_values
+    if types.is_primitive(dtype) or types.is_dictionary(dtype):
+        return 0 if types.is_null(dtype) else n_values * max(int(dtype.bit_width) // 8, 1)
+    if not chunk.physical_type.endswith("BYTE_ARRAY"):
+        return n_values * _PHYSICAL_BYTES.get(chunk.physical_type, 8)
+    text_bytes: int = chunk.total_uncompressed_size
+    statistics = chunk.statistics
+    if statistics is not None and statistics.has_min_max:
+        # The first and the last string in sort order are the only ones that the footer shows.
+        length_bytes = min(len(statistics.min_raw), len(statistics.max_raw))
+        text_bytes = max(text_bytes, statistics.num_values * length_bytes)
+    return text_bytes + n_values * _OFFSET_BYTES
