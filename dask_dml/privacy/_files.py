@@ -39,7 +39,8 @@ def _identify(file: File) -> str | Path:
 
 
 def _split_csv(file: File) -> list[Any]:
-    return csv.scan_file(file, CsvOptions(encoding="utf-8"), ())[0]
+    options = CsvOptions(encoding="utf-8")
+    return csv.scan_file(csv.read_head(file, options), options, ())[0]
 
 
 def _read_csv(part: Any, names: Sequence[str]) -> pd.DataFrame:

@@ -202,15 +202,14 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 
 
 def scan_file(
-    file: File, options: CsvOptions, columns: Collection[str]
+    whole: CsvPart, options: CsvOptions, columns: Collection[str]
 ) -> tuple[list[CsvPart], dict[str, TextSummary]]:
     """Read a whole file, split it into parts at row boundaries, and summarise each column."""
-    whole = read_head(file, options)
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
     is_ascii, can_fall_back = True, options.encoding is None and whole.encoding == "utf-8"
-    with file.open("infer") as stream:
+    with whole.file.open("infer") as stream:
         for part, content in _cut(whole, stream):
             part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
             try:

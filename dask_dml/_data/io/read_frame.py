@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import fsspec
 import pandas as pd
 from dask.dataframe.utils import clear_known_categories
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 
 from dask_dml._data.columns.parse_text import (
     MISSING_MARKS,
@@ -21,7 +21,7 @@ from dask_dml._data.columns.parse_text import (
     TextSummary,
     summarise_text,
 )
-from dask_dml._data.compute import key_about, run
+from dask_dml._data.compute import key_about, run, run_sum
 from dask_dml._data.io import csv as csv_files
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
@@ -226,7 +226,7 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
         for name, wanted in given.items()
     }
     if len(types) < len(names):
-        parts, inferred = _scan_csv(files, [name for name in names if name not in types], options)
+        parts, inferred = _scan_csv(heads, [name for name in names if name not in types], options)
         types |= inferred
     else:
         parts = [part for head in heads for part in csv_files.split_file(head)]
@@ -243,30 +243,44 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: Any) -> OpenedT
     return OpenedTable(frame.astype(others) if others else frame, parts, verbatim)
 
 
+@dataclass(frozen=True)
+class _CsvScan:
+    """The parts of some CSV files, and a summary of each column. ``a + b`` covers both."""
+
+    parts: list[csv_files.CsvPart]
+    summaries: dict[str, TextSummary]
+
+    def __add__(self, other: _CsvScan) -> _CsvScan:
+        summaries = {name: each + other.summaries[name] for name, each in self.summaries.items()}
+        return _CsvScan(self.parts + other.parts, summaries)
+
+
+def _scan_csv_file(whole: csv_files.CsvPart, names: list[str], options: CsvOptions) -> _CsvScan:
+    parts, summaries = csv_files.scan_file(whole, options, names)
+    for name in names - summaries.keys():
+        summaries[name] = _summarise_folder(whole.file, name, options.missing)
+    return _CsvScan(parts, {name: summaries[name] for name in names})
+
+
 def _scan_csv(
-    files: Sequence[File], names: list[str], options: CsvOptions
+    heads: Sequence[csv_files.CsvPart], names: list[str], options: CsvOptions
 ) -> tuple[list[csv_files.CsvPart], dict[str, ColumnType]]:
     """Scan CSV files to split them into byte ranges and to infer the types of columns ``names``.
 
     Warns of columns that stay text although they look like numbers or dates.
     """
-    scans = scan_files(csv_files.scan_file, files, options, names)
-    parts = [part for file_parts, _ in scans for part in file_parts]
-    summaries = dict.fromkeys(names, TextSummary())
-    for file, (_, in_file) in zip(files, scans, strict=True):
-        for name in names:
-            in_folder = name not in in_file
-            summaries[name] += (
-                _summarise_folder(file, name, options.missing) if in_folder else in_file[name]
-            )
-    types, doubts = choose_types(summaries, options, all(part.sep == "," for part in parts))
+    files = [head.file for head in heads]
+    scans = [_plan_scan(head.file, partial(_scan_csv_file, head, names, options)) for head in heads]
+    scan = run_sum(scans)
+    are_commas_separators = all(part.sep == "," for part in scan.parts)
+    types, doubts = choose_types(scan.summaries, options, are_commas_separators)
     if doubts and options.warns:
         reasons = "\n".join(f"- {name!r}: {reason}" for name, reason in doubts.items())
         warn_of_data(
             f"{describe_files(files)}: some columns stay text. Where that is right, "
             f"read_frame(..., dtype={{{next(iter(doubts))!r}: str}}) does not warn.\n{reasons}"
         )
-    return parts, types
+    return scan.parts, types
 
 
 @dataclass(frozen=True)
@@ -418,14 +432,15 @@ def _read_parquet_verbatim(
     return frame
 
 
-def scan_files(scan: Callable[..., Any], files: Iterable[File], *arguments: Any) -> list[Any]:
-    """Return ``scan(file, *arguments)`` for each file, computed in one task each."""
-    task = delayed(scan, pure=False)
-    tasks = [
-        task(file, *arguments, dask_key_name=key_about("scan", f"file {without_secrets(file.url)}"))
-        for file in files
-    ]
-    return run(tasks, is_local=False)
+def scan_files(scan: Callable[[File], Any], files: Iterable[File]) -> list[Any]:
+    """Return ``scan(file)`` for each file, computed in one task each."""
+    return run([_plan_scan(file, partial(scan, file)) for file in files], is_local=False)
+
+
+def _plan_scan(file: File, scan: Callable[[], object]) -> Delayed:
+    key = key_about("scan", f"file {without_secrets(file.url)}")
+    task: Delayed = delayed(scan, pure=False)(dask_key_name=key)
+    return task
 
 
 def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
