@@ -84,6 +84,7 @@ def main() -> int:
     beside["months"] = bench_months
     beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
+    beside |= parquet.BESIDE
     names = [*beside, *own]
     parser.add_argument(
         "names", nargs="*", choices=[[], *names], metavar="NAME", help=", ".join(names)
