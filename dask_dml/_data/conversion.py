@@ -34,6 +34,7 @@ from dask_dml._data.dask_frames import (
     EncodedRows,
     FramePartitions,
     arrays_from_partitions,
+    check_partition_sizes,
     freeze_frames,
     has_partitions,
     is_dask_frame,
@@ -262,6 +263,7 @@ def call_on_partitions(function: Any, frame: Any, y: Any) -> list[Delayed]:
     is_column = is_dask_frame(y) and y.ndim == 1
     frames = freeze_frames(frame, y) if is_column else freeze_frames(frame)
     if y is None or (is_column and share_source(frames)):
+        check_partition_sizes(*frames)
         return map_to_delayed(_call_on_partition, frames, function=function)
     arrays = lazy_arrays(X=open_blocks(frame), y=y)
     arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))

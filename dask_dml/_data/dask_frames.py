@@ -50,8 +50,19 @@ def freeze_frames(*frames: Any) -> list[Any]:
     return freeze_partitions(*frames)
 
 
+def check_partition_sizes(*frames: Any) -> None:
+    """Raise IngestError if dask frames read a file or row group that no worker can hold.
+
+    Call this where all columns of the frames are about to be used.
+    """
+    from dask_dml._data.io.partition_size import check_frames_fit
+
+    check_frames_fit(*frames)
+
+
 def delayed_partitions(frame: Any) -> list[Delayed]:
     """Return a dask frame's partitions as Delayed objects, with the partitioning fixed first."""
+    check_partition_sizes(frame)
     partitions: list[Delayed] = freeze_frames(frame)[0].to_delayed()
     return partitions
 
@@ -68,6 +79,7 @@ def map_partitions(function: Callable[[Any], Any], frame: Any, lengths: Any = No
     The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
     chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
     """
+    check_partition_sizes(frame)
     meta = function(frame._meta)
     shared = sent_once_if_large(function)
     if isinstance(shared, Delayed):
@@ -421,6 +433,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
 
     frames: dict[int, dict[str, FramePartitions]] = {}
     frozen = freeze_partitions(*(parts.frame for parts in given.values()))
+    check_partition_sizes(*frozen)
     is_shared = len(frozen) == 1 or share_source(frozen)
     for (name, parts), frame in zip(given.items(), frozen, strict=True):
         group = 0 if is_shared else count_partitions(frame)

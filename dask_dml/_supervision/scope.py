@@ -44,7 +44,7 @@ from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._supervision.monitor_client import MonitorClient
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import ShortageTimer, fetch_shortage, wait_for_workers
-from dask_dml.errors import IncompatibleError, NoWorkersError
+from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 
 _DEFAULT_POLICY = FaultPolicy()
 
@@ -84,6 +84,10 @@ class Scope:
         self._own_faults = slice(len(self._log), None)
         # The message of a `NoWorkersError` that has ended a nested scope.
         self._failure = ""
+        # What to say about each large input, by its name, if the workers run out of memory.
+        self._large_inputs: dict[str, str] = (
+            {} if self._outer is None else self._outer._large_inputs
+        )
 
     def __enter__(self) -> Self:
         if self._outer is not None and self._outer._failure:
@@ -102,7 +106,15 @@ class Scope:
             self._monitors = []
             self._own_faults = slice(self._own_faults.start, len(self._log))
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
+        if isinstance(error, ClusterError):
+            self._name_large_inputs(error)
         self._pass_on_failure(error)
+
+    def _name_large_inputs(self, error: ClusterError) -> None:
+        """Extend an error about memory, since the tasks that it names do not tell their files."""
+        for explanation in self._large_inputs.values():
+            if "memory" in str(error) and explanation not in str(error):
+                error.args = (*error.args[:-1], f"{error}. A likely cause: {explanation}")
 
     def _pass_on_failure(self, error: BaseException | None) -> None:
         """Tell the enclosing scope of a `NoWorkersError`, and raise one that was swallowed."""
@@ -221,6 +233,12 @@ def current_policy() -> FaultPolicy:
     """Return the policy of the enclosing scope, or the default one."""
     scope = _current_scope()
     return _DEFAULT_POLICY if scope is None else scope.policy
+
+
+def record_large_input(name: str, explanation: str) -> None:
+    """Have the enclosing call add ``explanation`` to its error if workers run out of memory."""
+    if (scope := _current_scope()) is not None:
+        scope._large_inputs[name] = explanation
 
 
 def _choose_wait() -> Wait | None:

@@ -27,7 +27,12 @@ from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import current_workers, run
 from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, unchanged
+from dask_dml._data.dask_frames import (
+    check_partition_sizes,
+    freeze_frames,
+    is_dask_frame,
+    unchanged,
+)
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
@@ -76,6 +81,7 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
 
 def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     warn_of_order(*inputs)
+    check_partition_sizes(*filter(is_dask_frame, inputs))
     opened = [freeze_frames(v)[0] if is_dask_frame(v) else unwrap_array(v, "X") for v in inputs]
     opened = [unfilled_if_persisted(v) if isinstance(v, da.Array) else v for v in opened]
     lazy = [n for n, values in enumerate(opened) if is_dask_collection(values)]

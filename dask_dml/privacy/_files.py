@@ -16,6 +16,7 @@ from dask.delayed import delayed
 
 from dask_dml._data.io import csv
 from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, arrow, list_files
+from dask_dml._data.io.partition_size import check_parts_fit
 from dask_dml._data.io.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
@@ -29,8 +30,9 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Any]:
     # The rows of a file that two patterns match would otherwise count twice.
     files = {_identify(file): file for file in listed}.values()
     split, read = (_split_csv, _read_csv) if kind == "csv" else (_split_parquet, _read_parquet)
-    parts = scan_files(split, files)
-    return [delayed(read, pure=False)(part, names) for of_file in parts for part in of_file]
+    parts = [part for of_file in scan_files(split, files) for part in of_file]
+    check_parts_fit(parts, names)
+    return [delayed(read, pure=False)(part, names) for part in parts]
 
 
 def _identify(file: File) -> str | Path:

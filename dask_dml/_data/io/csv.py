@@ -63,6 +63,7 @@ _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 class CsvPart:
     """A byte range of a CSV file, along with the file's format and its column names in order.
 
+    - ``file_bytes``: the stored size of the whole file, or 0 if it is unknown.
     - ``names``: the column names. The last is empty if the rows have a trailing separator.
     - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
       ``end`` of None means the end of the file.
@@ -71,6 +72,7 @@ class CsvPart:
     """
 
     file: File
+    file_bytes: int
     sep: str
     encoding: str
     names: tuple[str, ...]
@@ -133,6 +135,7 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
     ends = start + _locate_row_ends(head[start:], sep)
     return CsvPart(
         file,
+        file.filesystem.size(file.path) or 0,
         sep,
         encoding,
         tuple(names),
@@ -194,7 +197,7 @@ def _score_separator(n_notes: int, rows: list[list[str]]) -> tuple[bool, bool, b
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
     """Split a file into byte ranges of about `PART_BYTES`, without reading it."""
-    n_bytes = whole.file.filesystem.size(whole.file.path) or 0
+    n_bytes = whole.file_bytes
     if n_bytes <= PART_BYTES or not whole.is_seekable:
         return [whole]
     edges = [whole.start, *range(PART_BYTES, n_bytes, PART_BYTES), n_bytes]

@@ -42,6 +42,7 @@ from dask_dml._data.io.file_schema import (
 )
 from dask_dml._data.io.notation import ATTRIBUTE, Notation, as_attrs
 from dask_dml._data.io.parquet import ParquetPart, split_file
+from dask_dml._data.io.partition_size import check_parts_fit
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.paths import without_secrets
@@ -130,7 +131,7 @@ def read_frame(
     ------
     IngestError
         If files are missing or malformed, their columns differ, or values cannot be converted to
-        ``dtype``.
+        ``dtype``, or if a compressed CSV file is too large for the workers.
 
     Examples
     --------
@@ -271,7 +272,9 @@ def _scan_csv(
     """
     files = [head.file for head in heads]
     scans = [_plan_scan(head.file, partial(_scan_csv_file, head, names, options)) for head in heads]
-    scan = run_sum(scans)
+    with using_cluster():
+        check_parts_fit(heads, names)
+        scan = run_sum(scans)
     are_commas_separators = all(part.sep == "," for part in scan.parts)
     types, doubts = choose_types(scan.summaries, options, are_commas_separators)
     if doubts and options.warns:

@@ -1,0 +1,92 @@
+"""Tells which files a Dask DataFrame reads, from the internals of Dask's readers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import dask.dataframe as dd
+from dask.dataframe.dask_expr.io.io import FromMapProjectable
+from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
+from dask.task_spec import Task
+from fsspec import AbstractFileSystem
+from fsspec.implementations.arrow import ArrowFSWrapper
+
+
+class ParquetRead(NamedTuple):
+    """A `dask.dataframe.read_parquet`. A piece is a path and its row groups, or None for all."""
+
+    filesystem: AbstractFileSystem
+    pieces: tuple[tuple[str, tuple[int, ...] | None], ...]
+    columns: frozenset[str]
+    is_filtered: bool
+    checksum: str
+
+
+class CsvRead(NamedTuple):
+    """A `dask.dataframe.read_csv`. ``block_bytes`` is None if each file is read whole."""
+
+    filesystem: AbstractFileSystem
+    paths: tuple[str, ...]
+    compression: str | None
+    block_bytes: int | None
+    column_fraction: float
+    checksum: str
+
+
+class MappedRead(NamedTuple):
+    """A `dask.dataframe.from_map`, with the first argument of its function for each partition."""
+
+    parts: Sequence[object]
+    columns: Sequence[str]
+
+
+def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRead | MappedRead]:
+    """Yield the sources of a frame. They reflect selections only if the frame was simplified."""
+    for node in frame.expr.walk():
+        if isinstance(node, ReadParquetFSSpec | ReadParquetPyarrowFS):
+            read = _describe_parquet(node)
+            if read.pieces:
+                yield read
+        elif isinstance(node, FromMapProjectable) and node.frame_meta.ndim == 2:
+            parts = [node.iterables[0][index] for index in node._partitions]
+            is_csv = node.operand("label") == "read-csv" and parts and isinstance(parts[0], Task)
+            yield _describe_csv(node, parts) if is_csv else MappedRead(parts, node.columns)
+
+
+def _describe_parquet(node: ReadParquetFSSpec | ReadParquetPyarrowFS) -> ParquetRead:
+    if isinstance(node, ReadParquetFSSpec):
+        filesystem = node._dataset_info["fs"]
+        pieces = tuple(_list_pieces(node))
+    else:
+        filesystem = ArrowFSWrapper(node.fs)
+        pieces = tuple((node.fragments[index].path, None) for index in node._partitions)
+    return ParquetRead(
+        filesystem=filesystem,
+        pieces=pieces,
+        columns=frozenset(node.columns),
+        is_filtered=node.operand("filters") is not None,
+        checksum=node.checksum,
+    )
+
+
+def _list_pieces(node: ReadParquetFSSpec) -> Iterator[tuple[str, tuple[int, ...] | None]]:
+    plan = node._plan
+    for index in () if plan["empty"] else node._partitions:
+        part = plan["parts"][index]
+        for each in part if isinstance(part, list) else [part]:
+            source, row_groups, _ = each["piece"]
+            is_whole = row_groups is None or None in row_groups
+            yield getattr(source, "path", source), None if is_whole else tuple(row_groups)
+
+
+def _describe_csv(node: FromMapProjectable, blocks: Sequence[Task]) -> CsvRead:
+    files, _, lengths_bytes, _ = zip(*(block.args for block in blocks), strict=True)
+    return CsvRead(
+        filesystem=files[0].fs,
+        paths=tuple(file.path for file in files),
+        compression=files[0].compression,
+        block_bytes=None if None in lengths_bytes else max(lengths_bytes),
+        column_fraction=len(node.columns) / max(len(node.operand("user_meta").columns), 1),
+        checksum=node._name,
+    )

@@ -1,0 +1,215 @@
+"""Refuses files whose partitions cannot fit in a worker, before any worker dies of them.
+
+Only the largest partition of each source is measured, from a Parquet footer or the start of a
+compressed file, so many files cost little more than one. The estimates are low on purpose. If a
+partition passes and workers still run out of memory, the enclosing `Scope` names it in the error.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple
+
+import dask
+from fsspec import AbstractFileSystem
+from fsspec.compression import compr
+from fsspec.utils import infer_compression
+
+from dask_dml._compat.distributed import fetch_workers
+from dask_dml._data.io.csv import CsvPart
+from dask_dml._data.io.file_schema import File, arrow
+from dask_dml._data.io.parquet import ParquetPart, estimate_decoded_bytes
+from dask_dml._supervision.client import cluster_client
+from dask_dml._supervision.scope import record_large_input
+from dask_dml._utils.paths import without_secrets
+from dask_dml.errors import ClusterError, IngestError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+    from dask_dml._compat.dask_readers import CsvRead, ParquetRead
+
+# A worker that has imported pandas and pyarrow takes at least this much.
+_IDLE_WORKER_BYTES = 200_000_000
+# If a worker cannot spare this much for a read, it is too small, and the file is not to blame.
+_ORDINARY_READ_BYTES = 150_000_000
+# The compression ratio of a file is estimated from this much of its text.
+_SAMPLE_BYTES = 2**23
+# Arrow's table and the DataFrame that is made from it exist at the same time.
+_PARQUET_COPIES = 2
+# Our CSV reader holds the bytes of a file, the decoded text and its UTF-8 form.
+_CSV_COPIES = 3
+_SPLIT_TEXT = "Split it into files of at most 50 MB of text, or store it as uncompressed UTF-8"
+
+
+class _Partition(NamedTuple):
+    """A part of a file that is read at once, and the memory that reading it takes.
+
+    ``is_filtered`` is True if rows are dropped during the read, which may then take far less.
+    """
+
+    peak_bytes: int
+    name: str
+    remedy: str
+    is_filtered: bool = False
+
+    def explain(self) -> str:
+        return f"reading {self.name} takes about {self.peak_bytes / 1e6:,.0f} MB. {self.remedy}"
+
+
+def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
+    """Raise IngestError if frames read a partition that is too large for every worker."""
+    if not frames or not _has_cluster():
+        return
+    from dask_dml._compat.dask import freeze_partitions
+
+    for frame in frames:
+        # Optimising takes time, but only then do we know which columns and files are read.
+        if _select_large(_measure_frame(frame)):
+            _check(_measure_frame(freeze_partitions(frame)[0].simplify()))
+
+
+def check_parts_fit(
+    parts: Sequence[CsvPart] | Sequence[ParquetPart], columns: Collection[str]
+) -> None:
+    """Raise IngestError if a part of the files that we opened is too large for every worker."""
+    if _has_cluster():
+        _check(_measure_parts(parts, columns))
+
+
+def _has_cluster() -> bool:
+    # Lazy calls are allowed in the event loop of an asynchronous client, where we cannot ask it.
+    with suppress(ClusterError):
+        return cluster_client() is not None
+    return False
+
+
+def _check(partitions: Iterator[_Partition]) -> None:
+    for partition in _select_large(partitions):
+        needed_bytes = _IDLE_WORKER_BYTES + partition.peak_bytes
+        limit_bytes = _fetch_enforced_limit_bytes()
+        if needed_bytes > limit_bytes and not partition.is_filtered:
+            raise IngestError(
+                f"a file is too large for workers with a memory limit of {limit_bytes / 1e6:,.0f} "
+                f"MB: {partition.explain()}. Or start workers with "
+                f"memory_limit='{2 * needed_bytes / 1e9:.1f} GB' or more each"
+            )
+        record_large_input(partition.name, partition.explain())
+
+
+def _select_large(partitions: Iterator[_Partition]) -> list[_Partition]:
+    large = []
+    # The client may be unable to open what the workers can. A damaged file fails when it is read.
+    with suppress(OSError, zlib.error, IngestError):
+        large = [each for each in partitions if each.peak_bytes > _ORDINARY_READ_BYTES]
+    return large
+
+
+def _fetch_enforced_limit_bytes() -> float:
+    """Return the memory limit of the largest worker, or infinity if that is not enforced."""
+    client = cluster_client()
+    if client is None or not dask.config.get("distributed.worker.memory.terminate"):
+        return math.inf
+    workers = fetch_workers(client).values()
+    if not all(worker["memory_limit"] and worker["nanny"] for worker in workers):
+        return math.inf
+    return max((float(worker["memory_limit"]) for worker in workers), default=math.inf)
+
+
+def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_Partition]:
+    """Yield the largest partition of each set of files that a frame reads."""
+    from dask_dml._compat.dask_readers import CsvRead, ParquetRead, list_reads
+
+    for read in list_reads(frame):
+        if isinstance(read, ParquetRead):
+            yield _measure_dask_parquet(read)
+        elif isinstance(read, CsvRead):
+            yield _measure_dask_csv(read)
+        else:
+            yield from _measure_parts(read.parts, read.columns)
+
+
+def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_Partition]:
+    if of_parquet := [part for part in parts if isinstance(part, ParquetPart)]:
+        largest = max(of_parquet, key=lambda part: part.decoded_bytes)
+        if _PARQUET_COPIES * largest.decoded_bytes > _ORDINARY_READ_BYTES:
+            yield _measure_row_groups(largest.file, largest.row_groups, columns=columns)
+    if unsplit := [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]:
+        whole = max(unsplit, key=lambda part: part.file_bytes)
+        file = whole.file
+        text_bytes = _estimate_text_bytes(
+            file.filesystem, file.path, infer_compression(file.path), whole.file_bytes
+        )
+        yield _Partition(_CSV_COPIES * text_bytes, without_secrets(file.url), _SPLIT_TEXT)
+
+
+# A fit asks several times. The reads include Dask's checksum of the files, so no entry gets stale.
+@lru_cache(maxsize=16)
+def _measure_dask_parquet(read: ParquetRead) -> _Partition:
+    path, _ = _select_largest_file(read.filesystem, [path for path, _ in read.pieces])
+    file = File(read.filesystem, path, path)
+    pieces = [row_groups for other, row_groups in read.pieces if other == path]
+    partition = _measure_row_groups(file, *pieces, columns=read.columns)
+    return partition._replace(is_filtered=read.is_filtered)
+
+
+@lru_cache(maxsize=16)
+def _measure_dask_csv(read: CsvRead) -> _Partition:
+    path, file_bytes = _select_largest_file(read.filesystem, read.paths)
+    text_bytes = _estimate_text_bytes(read.filesystem, path, read.compression, file_bytes)
+    block_bytes = min(text_bytes, read.block_bytes or text_bytes)
+    return _Partition(
+        peak_bytes=int(block_bytes * (1 + read.column_fraction)),
+        name=without_secrets(path),
+        remedy=_SPLIT_TEXT if read.compression else "Pass blocksize='32MB' to read_csv",
+    )
+
+
+def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -> tuple[str, int]:
+    """Return the path and the size in bytes of the largest file."""
+    distinct = sorted({*paths})
+    sizes_bytes = [size or 0 for size in filesystem.sizes(distinct)]
+    return max(zip(distinct, sizes_bytes, strict=True), key=lambda pair: pair[1])
+
+
+def _measure_row_groups(
+    file: File, *pieces: Sequence[int] | None, columns: Collection[str]
+) -> _Partition:
+    """Measure the largest of some pieces of a file. Each lists row groups, or is None for all."""
+    with file.open() as stream:
+        reader = arrow("parquet").ParquetFile(stream)
+        types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
+        peaks_bytes = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
+    listed = [[*(piece or range(len(peaks_bytes)))] for piece in pieces]
+    groups = max(listed, key=lambda each: peaks_bytes[each].sum())
+    name = without_secrets(file.url)
+    if len(groups) == 1:
+        name = f"row group {groups[0]} of {name}"
+    peak_bytes = int(peaks_bytes[groups].sum())
+    remedy = "Open it with dask_dml.read_frame, or pass split_row_groups=True to read_parquet"
+    if peaks_bytes[groups].max(initial=0) > _ORDINARY_READ_BYTES:
+        n_rows = sum(reader.metadata.row_group(group).num_rows for group in groups)
+        advised_rows = max(n_rows * _ORDINARY_READ_BYTES // (2 * peak_bytes), 1)
+        remedy = (
+            "Select fewer columns, or write it with smaller row groups, as in to_parquet(..., "
+            f"row_group_size={advised_rows}), and open it with dask_dml.read_frame"
+        )
+    return _Partition(peak_bytes, name, remedy)
+
+
+@lru_cache(maxsize=16)
+def _estimate_text_bytes(
+    filesystem: AbstractFileSystem, path: str, compression: str | None, file_bytes: int
+) -> int:
+    """Estimate the size of a file after decompression."""
+    if compression is None:
+        return file_bytes
+    with File(filesystem, path, path).open() as raw, compr[compression](raw, mode="rb") as text:
+        sample_bytes = len(text.read(_SAMPLE_BYTES))
+        if sample_bytes < _SAMPLE_BYTES:
+            return sample_bytes
+        return int(file_bytes * sample_bytes / raw.tell())
