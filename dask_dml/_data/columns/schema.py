@@ -40,7 +40,13 @@ from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary
 from dask_dml._data.columns.summarise import release_unused_memory
 from dask_dml._data.compute import run, sent_once_if_large
-from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame, map_partitions
+from dask_dml._data.dask_frames import (
+    EncodedRows,
+    FrameEncoding,
+    delayed_partitions,
+    is_dask_frame,
+    map_partitions,
+)
 from dask_dml._data.dtypes import ANY_FORM, Column, as_text, is_missing_value, plain_column
 from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import (
@@ -394,11 +400,9 @@ def encode_table(
     table = table[[name for name in table.columns if str(name) in used]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
-        inspect = partial(
-            delayed(call, pure=False),
-            sent_once_if_large(partial(_inspect_partition, encoder, check)),
-        )
-        warn_of_columns(check.judge(run([*map(inspect, table.to_delayed())], is_local=False)))
+        inspect = sent_once_if_large(partial(_inspect_partition, encoder, check))
+        tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
+        warn_of_columns(check.judge(run(tasks, is_local=False)))
     elif check is not None:
         collected = PartitionFindings(check.judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
