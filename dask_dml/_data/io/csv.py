@@ -38,8 +38,8 @@ from dask_dml.errors import IngestError
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
 # covers nearly all of latin-1.
 _FALLBACK_ENCODING = "cp1252"
-# Large files are split into parts of about this many bytes.
-PART_BYTES = 48 * 2**20
+# Large files are split into parts of about this many bytes. Parsing one takes five times as much.
+PART_BYTES = 24 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES, _HEAD_ROWS = 2**20, 100
 _SEPARATORS = (",", ";", "\t", "|")
