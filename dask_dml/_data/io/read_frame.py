@@ -388,18 +388,22 @@ def _read_parquet(
         reader = arrow("parquet").ParquetFile(stream)
         table = reader.read_row_groups(part.row_groups, columns=names, use_threads=False)
     # All parts must get the same dtypes, whether or not this particular part contains nulls.
-    fields, dtypes = [], {}
+    fields = []
+    categorical = {}
+    nullable = []
     for field in map(schema.types.field, names):
         dtype = field.type
+        needs_mask = types.is_integer(dtype) or types.is_boolean(dtype)
         if types.is_dictionary(dtype):
-            dtype, dtypes[field.name] = dtype.value_type, "category"
-        elif field.name in schema.with_nulls and types.is_integer(dtype):
-            dtypes[field.name] = str(dtype).replace("int", "Int").replace("uI", "UI")
-        elif field.name in schema.with_nulls and types.is_boolean(dtype):
-            dtypes[field.name] = "boolean"
+            dtype = dtype.value_type
+            categorical[field.name] = "category"
+        elif needs_mask and field.name in schema.with_nulls:
+            nullable.append(field.name)
         fields.append(field.with_type(dtype))
     plain = table.select(names).cast(pa.schema(fields))
-    frame: pd.DataFrame = plain.to_pandas(integer_object_nulls=True).astype(dtypes)
+    others = plain.drop_columns(nullable).to_pandas(integer_object_nulls=True).astype(categorical)
+    masked = plain.select(nullable).to_pandas(types_mapper=_get_nullable_dtype)
+    frame: pd.DataFrame = pd.concat([others, masked], axis=1)
     for name in of_folders.keys() & columns:
         text = pa.repeat(file.folders[name], table.num_rows)
         frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
@@ -411,6 +415,12 @@ def _read_parquet(
         frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
     frame.attrs.update(schema.attrs)
     return frame[list(columns)]
+
+
+def _get_nullable_dtype(arrow_type: object) -> object:
+    """Return pandas' nullable dtype for one of Arrow's integer types, or for its boolean."""
+    name = str(arrow_type).replace("uint", "UInt").replace("int", "Int").replace("bool", "boolean")
+    return pd.api.types.pandas_dtype(name)
 
 
 def _read_parquet_verbatim(

@@ -1,0 +1,33 @@
+"""How `read_frame` splits and converts Parquet files."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+import dask_dml as dml
+
+
+def test_partitions_are_limited_by_the_size_of_decoded_values(tmp_path, monkeypatch):
+    monkeypatch.setattr("dask_dml._data.io.parquet.PART_BYTES", 250_000)
+    table = pd.DataFrame({"id": ["a" * 100, "b" * 100] * 2500})
+    table.to_parquet(tmp_path / "ids.parquet", row_group_size=1000)
+    frame = dml.read_frame(tmp_path)
+    assert frame.map_partitions(len).compute().tolist() == [2000, 2000, 1000]
+    assert frame.compute().index.tolist() == table.index.tolist()
+
+
+@pytest.mark.parametrize("columns", [["count", "price", "flag", "id"], ["id"], ["price"]])
+def test_integers_and_booleans_with_nulls_keep_their_values(tmp_path, columns):
+    table = pd.DataFrame(
+        {
+            "count": pd.array([1, None], "Int8"),
+            "price": [0.5, 1.5],
+            "flag": pd.array([None, True], "boolean"),
+            "id": pd.array([2**64 - 1, None], "UInt64"),
+        }
+    )
+    table.to_parquet(tmp_path / "nulls.parquet", row_group_size=1)
+    frame = dml.read_frame(tmp_path)[columns]
+    assert frame.dtypes.tolist() == table[columns].dtypes.tolist()
+    pd.testing.assert_frame_equal(frame.compute(), table[columns])
