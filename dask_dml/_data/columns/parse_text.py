@@ -51,9 +51,10 @@ _AFTER_ZERO = np.isin(np.arange(256), [*b"9.,"])
 _BYTES_BEFORE_DIGITS = 5
 # The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
 # leading zero marks an identifier rather than a number, except in two-digit values such as hours.
+# So does a long run of digits around a bare "e", as in the hexadecimal "12e45678".
 _NUMBERS = {
     mark: re.compile(
-        rf"0[0-9]|[-+]?(inf|Infinity)|[-+]?(?=\{mark}?[0-9])"
+        rf"0[0-9]|[-+]?(inf|Infinity)|(?!(?=.{{8}})[0-9]+[eE][0-9]+$)[-+]?(?=\{mark}?[0-9])"
         rf"(0|[1-9][0-9]*|[1-9][0-9]{{0,2}}(?P<group>[{other}'’\s])[0-9]{{3}}((?P=group)[0-9]{{3}})*)?"
         rf"(\{mark}[0-9]*)?([eE][-+]?[0-9]+)?"
     )

@@ -320,3 +320,11 @@ def test_ranges_among_numbers_are_not_taken_for_missing_values(tmp_path):
     (tmp_path / "a.csv").write_text("x\n" + "1\n" * 50 + "100+\n")
     with pytest.warns(UserWarning, match="write them as numbers"):
         read_frame(tmp_path / "a.csv")
+
+
+def test_hexadecimal_ids_are_not_numbers_with_an_exponent(tmp_path):
+    path = tmp_path / "ids.csv"
+    path.write_text("id,x\n12e45678,1e5\n1234e567,1.23456e7\n123456e7,123456e-2\n")
+    table = read_frame(path).compute()
+    assert table["id"].tolist() == ["12e45678", "1234e567", "123456e7"]
+    assert table["x"].tolist() == [1e5, 1.23456e7, 1234.56]
