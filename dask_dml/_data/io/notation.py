@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+import pandas as pd
+
 from dask_dml._data.columns.parse_text import ISO
-from dask_dml._data.conversion import is_frame
-from dask_dml._data.dask_frames import is_dask_frame
 
 ATTRIBUTE = "dask_dml.notation"
 
@@ -54,11 +54,12 @@ def get_notations(table: Any) -> dict[str, Notation]:
     DataFrames that disagree on a column's format, that column is left out.
     """
     frames = [table]
-    if is_dask_frame(table):  # a merge drops `attrs`, so also look at the graph's inputs
+    is_dask_frame = hasattr(type(table), "map_partitions") and hasattr(table, "_meta")
+    if is_dask_frame:  # a merge drops `attrs`, so also look at the graph's inputs
         from dask_dml._compat.dask import source_metas
 
         frames = [table._meta, *source_metas(table)]
-    recorded = [frame.attrs.get(ATTRIBUTE) for frame in frames if is_frame(frame)]
+    recorded = [frame.attrs.get(ATTRIBUTE) for frame in frames if isinstance(frame, pd.DataFrame)]
     notations: dict[str, set[Notation]] = {}
     for text in filter(None, recorded):
         for name, fields in json.loads(text).items():
