@@ -46,6 +46,10 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     def _needs_counts(self) -> bool:  # type: ignore[override]
         return bool(self.strategy == "most_frequent")
 
+    @property
+    def _needs_quantiles(self) -> bool:  # type: ignore[override]
+        return bool(self.strategy == "median")
+
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         if callable(self.strategy) or not pd.isna(self.missing_values):
             argument = "strategy" if callable(self.strategy) else "missing_values"

@@ -10,8 +10,9 @@ To add a transformer:
 1. Put it in `_scalers.py`, `_encoders.py` or `_nonlinear.py`, whichever fits. Derive it from
    `NumberTransformer` if it accepts only numbers. `MinMaxScaler` is a short example.
 2. Override `_fit_surrogate` to choose what it learns from: the distinct values, the moments or a
-   random sample of rows. Override `_sources` unless it maps each column to one output column.
-   If it does, list its `_column_attributes`, so that wide arrays keep their column chunks.
+   random sample of rows (then set `_needs_quantiles`). Override `_sources` unless it maps each
+   column to one output column. If it does, list its `_column_attributes`, so that wide arrays keep
+   their column chunks.
 3. Export it in `__init__.pyi`, list it in `docs/api.md`, and test it in `tests/preprocessing`.
 """
 
@@ -171,8 +172,9 @@ def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> 
 class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     """Mixin that extends a scikit-learn transformer to larger-than-memory data."""
 
-    # Whether `fit` needs each column's value counts, and whether it needs target statistics.
+    # Whether `fit` needs each column's value counts, its quantiles, and target statistics.
     _needs_counts = False
+    _needs_quantiles = False
     _needs_target = False
     # The fitted attributes that have an entry for each column along their last axis. Only a
     # transformer that maps each column by itself, to at most one output column, lists them.
@@ -421,7 +423,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             )
         if surrogate is not None and self._can_learn_from(surrogate):
             return None
-        return make_summariser(table, self._any_needs_counts(later))
+        needs_quantiles = any(getattr(step, "_needs_quantiles", False) for step in (self, *later))
+        return make_summariser(table, self._any_needs_counts(later), needs_quantiles)
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[Any] = ()
@@ -435,6 +438,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _can_learn_from(self, X: SurrogateSample) -> bool:
         if self._needs_target and not X.targets:
+            return False
+        if self._needs_quantiles and not X.has_quantiles:
             return False
         if self._needs_counts:
             return X.was_counted or bool(X.selected_is_counted.all())

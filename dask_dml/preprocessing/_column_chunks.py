@@ -21,7 +21,7 @@ from dask_dml._base.coordinates import remember_coordinates
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._data.columns.summaries import SummaryOptions
 from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
-from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.columns.surrogate import SurrogateSample, choose_options
 from dask_dml._data.compute import add_in_tree, run
 from dask_dml._data.dtypes import float_type
 from dask_dml._matrix.operations import column_edges
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 
 def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
     """Fit a copy of ``step`` to each column chunk, and give ``step`` their joined attributes."""
-    summarise = delayed(_summarise_chunk, pure=False)
     fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
     starts = [0, *accumulate(X.chunks[0])]
     tasks = []
     for chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
         if width:
-            summaries = [
-                summarise(chunk, i, starts[i], step._needs_counts) for i, chunk in enumerate(chunks)
-            ]
+            source = pd.DataFrame(np.empty((0, width), X.dtype))
+            options = choose_options(source, step._needs_counts, step._needs_quantiles)
+            summarise = delayed(partial(_summarise_chunk, options), pure=False)
+            summaries = [summarise(chunk, i, starts[i]) for i, chunk in enumerate(chunks)]
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
@@ -54,9 +54,10 @@ def fit_chunks(step: LazyTransformer, X: da.Array) -> None:
     validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)
 
 
-def _summarise_chunk(chunk: NDArray[Any], number: int, start: int, counts: bool) -> PartialSummary:
+def _summarise_chunk(
+    options: SummaryOptions, chunk: NDArray[Any], number: int, start: int
+) -> PartialSummary:
     frame = pd.DataFrame(chunk, pd.RangeIndex(start, start + len(chunk)), copy=False)
-    options = SummaryOptions(counted={*map(str, frame.columns)} if counts else ())
     return summarise_partition(frame, number, options=options)
 
 

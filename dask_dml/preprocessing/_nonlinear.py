@@ -70,9 +70,12 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
 
     _sources = None
 
+    @property
+    def _needs_quantiles(self) -> bool:  # type: ignore[override]
+        return isinstance(self.knots, str) and self.knots == "quantile"
+
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        is_quantile = isinstance(self.knots, str) and self.knots == "quantile"
-        super()._fit_surrogate(X.sampled_rows if is_quantile else X)  # type: ignore[arg-type]
+        super()._fit_surrogate(X.sampled_rows if self._needs_quantiles else X)  # type: ignore[arg-type]
 
     def _empty_output(self, dtype: Any) -> Any:
         empty = super()._empty_output(dtype)
@@ -100,6 +103,7 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
 
     _sources = None
     _column_attributes = ("quantiles_",)
+    _needs_quantiles = True
 
     # Metadata routing inspects the signature of `fit`, so accept `sample_weight` only if
     # scikit-learn's class does (since 1.10).

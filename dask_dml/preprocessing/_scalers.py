@@ -127,6 +127,7 @@ class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
     """
 
     _column_attributes = ("center_", "scale_")
+    _needs_quantiles = True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]

@@ -204,7 +204,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                 ]
             )
             counts = np.array([by_category[j].compute_moments(label, own).weight for own in folds])
-            columns.append(ColumnValues.of_counts(values.ravel(), counts.ravel(), X.n_sampled))
+            columns.append(ColumnValues.of_counts(k, values.ravel(), counts.ravel(), X.n_sampled))
         return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -62,6 +63,7 @@ class FrameReader:
         for j in np.flatnonzero(pd.isna(self.types)).tolist():
             self.types[j] = type_of(self.read_series(j))
             self.kinds[j] = kind_of(self.read_series(j))
+        self._is_matrix = len(plain_types) == 1 and not self._series
 
     def list_columns(self, kind: str) -> list[int]:
         """Return the columns of one kind."""
@@ -90,17 +92,27 @@ class FrameReader:
         """Yield the numeric columns in at least one tile: p positions and (p, n_rows) values."""
         columns = np.flatnonzero(self.kinds == NUMBER)
         width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
-        arrays = column_arrays(self._frame)
         for tile in np.split(columns, range(width, len(columns), width)):
-            values = np.empty((len(tile), len(self._frame)))
-            for row, j in zip(values, tile.tolist(), strict=True):
-                row[:] = read_floats(self._series[j]) if j in self._series else arrays[j]
+            values = self._read_tile(tile)
             # Whether this value is missing depends on the dtype of its column.
             for index in np.flatnonzero((values == R_MISSING_INTEGER).any(axis=1)):
                 column = self.read_series(tile[index])
                 values[index] = read_floats(column)
                 self.types[tile[index]] = type_of(column)
             yield tile, values
+
+    def _read_tile(self, columns: NDArray[np.intp]) -> Array:
+        if self._is_matrix:
+            tile = self._frame.iloc[:, columns[0] : columns[-1] + 1]
+            return np.array(tile.to_numpy().T, np.float64, order="C")
+        values = np.empty((len(columns), len(self._frame)))
+        for row, j in zip(values, columns.tolist(), strict=True):
+            row[:] = read_floats(self._series[j]) if j in self._series else self._arrays[j]
+        return values
+
+    @cached_property
+    def _arrays(self) -> list[Any]:
+        return column_arrays(self._frame)
 
     def hash_rows(self) -> Keys:
         """Hash each row's values, regardless of their dtypes and of the order of the columns."""

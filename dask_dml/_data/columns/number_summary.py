@@ -13,9 +13,19 @@ from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._utils.typing import Array
 
 # A column with at most this many distinct numbers gets value counts, because they may be codes.
-_MAX_COUNTED_NUMBERS = 100
+MAX_COUNTED_NUMBERS = 100
 # Sorting a column is slow, so a subsample of about this many rows is checked first.
 _PROBE_ROWS = 500
+
+
+class CountLimit(NamedTuple):
+    """How many distinct numbers are counted in a column.
+
+    A column with more keeps its most frequent ones if ``keeps_frequent``, and otherwise none.
+    """
+
+    n_values: int = MAX_COUNTED_NUMBERS
+    keeps_frequent: bool = False
 
 
 class NumberCounts(NamedTuple):
@@ -27,7 +37,24 @@ class NumberCounts(NamedTuple):
 
     def select(self, is_selected: NDArray[np.bool_]) -> NumberCounts:
         """Keep the columns of a mask."""
-        is_kept = is_selected[self.columns]
+        return self._filter(is_selected[self.columns])
+
+    def keep_frequent(self, n_values: int) -> NumberCounts:
+        """Keep the most frequent values of each column. Ties go to the smaller value."""
+        is_leading = self.ranks < n_values
+        if is_leading.all():
+            return self
+        is_kept = np.empty_like(is_leading)
+        is_kept[np.lexsort((-self.counts, self.columns))] = is_leading
+        return self._filter(is_kept)
+
+    @property
+    def ranks(self) -> NDArray[np.intp]:
+        """The position of each entry among those of its column."""
+        sizes = np.bincount(self.columns)
+        return np.arange(len(self.columns)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+
+    def _filter(self, is_kept: NDArray[np.bool_]) -> NumberCounts:
         return NumberCounts(self.columns[is_kept], self.values[is_kept], self.counts[is_kept])
 
 
@@ -37,8 +64,8 @@ class NumberSummary:
 
     - ``columns``: their positions in the table, in increasing order.
     - ``is_id_like``: whether the values are integers that are unique within each partition.
-    - ``is_counted``: whether a column has so few distinct values that ``counts`` lists them. Its
-      ``columns`` are indices below p.
+    - ``is_counted``: whether a column has so few distinct values that ``counts`` lists them all.
+      Its ``columns`` are indices below p.
     - ``sample``: the values in the sampled rows, of shape (p, n_sampled).
     """
 
@@ -51,16 +78,18 @@ class NumberSummary:
 
     @classmethod
     def of_values(
-        cls, columns: NDArray[np.intp], values: Array, sampled: NDArray[np.intp]
+        cls, columns: NDArray[np.intp], values: Array, sampled: NDArray[np.intp], limit: CountLimit
     ) -> NumberSummary:
         """Summarise values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
         statistics = value_statistics(values)
         probe = np.sort(values[:, :: max(values.shape[1] // _PROBE_ROWS, 1)])
-        is_counted, is_id_like = _classify(probe)
-        candidates = np.flatnonzero(is_counted | is_id_like)
+        is_counted, is_id_like = _classify(probe, limit)
+        candidates = np.flatnonzero(is_counted | is_id_like | limit.keeps_frequent)
         ordered = np.sort(values[candidates])
-        is_counted[candidates], is_id_like[candidates] = _classify(ordered)
-        counts = _count_runs(np.flatnonzero(is_counted), ordered[is_counted[candidates]])
+        is_counted[candidates], is_id_like[candidates] = _classify(ordered, limit)
+        is_listed = is_counted | limit.keeps_frequent
+        counts = _count_runs(np.flatnonzero(is_listed), ordered[is_listed[candidates]])
+        counts = counts.keep_frequent(limit.n_values)
         return cls(
             columns, statistics, is_id_like, is_counted, counts, values.take(sampled, axis=1)
         )
@@ -87,13 +116,15 @@ class NumberSummary:
         parts = (self.columns, self.statistics, self.is_id_like, self.is_counted, self.sample)
         return sum(part.nbytes for part in (*parts, *self.counts))
 
-    def merge(self, other: NumberSummary, kept: NDArray[np.intp]) -> NumberSummary:
+    def merge(
+        self, other: NumberSummary, kept: NDArray[np.intp], limit: CountLimit
+    ) -> NumberSummary:
         """Summarise the rows of both. ``kept`` lists the rows of the joined samples that stay."""
         columns = np.union1d(self.columns, other.columns)
         first = self._widen(columns)
         second = other._widen(columns)
-        counts = _add_counts(_concatenate([first.counts, second.counts]))
-        has_few = np.bincount(counts.columns, minlength=len(columns)) <= _MAX_COUNTED_NUMBERS
+        counts = add_counts(_concatenate([first.counts, second.counts]))
+        has_few = np.bincount(counts.columns, minlength=len(columns)) <= limit.n_values
         is_counted = first.is_counted & second.is_counted & has_few
         n_first = first.sample.shape[1]
         split = np.searchsorted(kept, n_first)
@@ -105,7 +136,7 @@ class NumberSummary:
             statistics=first.statistics + second.statistics,
             is_id_like=first.is_id_like & second.is_id_like,
             is_counted=is_counted,
-            counts=counts.select(is_counted),
+            counts=counts.select(is_counted | limit.keeps_frequent).keep_frequent(limit.n_values),
             sample=sample,
         )
 
@@ -127,19 +158,19 @@ class NumberSummary:
         )
 
     def get_counts(self, index: int) -> dict[float, int]:
-        """Return the value counts of a column; they are empty unless it `is_counted`."""
+        """Return the value counts of a column, which are incomplete unless it `is_counted`."""
         own = slice(*self.counts.columns.searchsorted([index, index + 1]))
         values = self.counts.values[own].tolist()
         return dict(zip(values, self.counts.counts[own].tolist(), strict=True))
 
 
-def _classify(ordered: Array) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
     """Return which sorted columns have few distinct values, and which only distinct integers."""
     is_finite = np.isfinite(ordered)
     n_finite = is_finite.sum(axis=1)
     n_repeated = ((ordered[:, 1:] == ordered[:, :-1]) & is_finite[:, 1:]).sum(axis=1)
     has_fractions = (np.floor(ordered) < ordered).any(axis=1)
-    return n_finite - n_repeated <= _MAX_COUNTED_NUMBERS, (n_repeated == 0) & ~has_fractions
+    return n_finite - n_repeated <= limit.n_values, (n_repeated == 0) & ~has_fractions
 
 
 def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
@@ -157,9 +188,10 @@ def _concatenate(parts: Sequence[NumberCounts]) -> NumberCounts:
     return NumberCounts(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-def _add_counts(given: NumberCounts) -> NumberCounts:
+def add_counts(given: NumberCounts) -> NumberCounts:
     """Sort the entries, and add up those for the same column and value."""
-    order = np.lexsort((given.values, given.columns))
+    # Complex numbers sort like pairs. Unlike `lexsort`, this merges sorted runs in linear time.
+    order = np.argsort(given.columns + 1j * given.values, kind="stable")
     columns = given.columns[order]
     values = given.values[order]
     is_start = np.ones(len(order), bool)

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from dask_dml._data.columns import parse_text
 from dask_dml._data.columns.category_counts import CategoryCounts, compute_fair_share
 from dask_dml._data.columns.dates import Times, as_days, time_parts
-from dask_dml._data.columns.number_summary import NumberSummary
+from dask_dml._data.columns.number_summary import CountLimit, NumberSummary
 from dask_dml._data.columns.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._data.columns.target_sums import MAX_TARGET_CLASSES, N_GROUPS
 from dask_dml._data.dtypes import ANY_FORM, category_name, join_types, read_floats, read_times
@@ -53,6 +53,8 @@ class SummaryOptions:
       `N_GROUPS`, and fewer groups take less memory.
     - ``max_classes``: see `TargetSums`.
     - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
+    - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
+    - ``count_limit``: how many distinct values are counted in numeric columns.
     """
 
     counted: Collection[str] = ()
@@ -60,6 +62,8 @@ class SummaryOptions:
     n_groups: int = N_GROUPS
     max_classes: int = MAX_TARGET_CLASSES
     samples_rows: bool = False
+    needs_quantiles: bool = True
+    count_limit: CountLimit = field(default_factory=CountLimit)
 
 
 @dataclass(frozen=True)
@@ -228,7 +232,7 @@ class TableSummary:
 
     def __add__(self, other: TableSummary) -> TableSummary:
         ranks = np.concatenate([self.ranks, other.ranks])
-        kept = draw_rows(ranks, len(self.names))
+        kept = draw_rows(ranks, len(self.names), self.options)
         positions = np.full(len(ranks), -1)
         positions[kept] = np.arange(len(kept))
         moves = _Moves(*np.split(positions, [len(self.ranks)]))
@@ -249,7 +253,7 @@ class TableSummary:
             complete=self.complete + other.complete,
             types=types,
             n_missing=self.n_missing + other.n_missing,
-            numeric=self.numeric.merge(other.numeric, kept),
+            numeric=self.numeric.merge(other.numeric, kept, self.options.count_limit),
             non_numeric=non_numeric,
             ranks=ranks[kept],
             sampled_rows=sampled_rows,
@@ -356,7 +360,15 @@ def evict_rare_categories(columns: dict[str, NonNumericSummary], options: Summar
         columns[name] = replace(column, categories=column.categories.keep_frequent(n_kept))
 
 
-def draw_rows(ranks: NDArray[np.uint64], n_columns: int) -> NDArray[np.intp]:
+def draw_rows(
+    ranks: NDArray[np.uint64], n_columns: int, options: SummaryOptions
+) -> NDArray[np.intp]:
     """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
-    n_sampled = min(max(_SAMPLE_VALUES // max(n_columns, 1), _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
+    min_rows = _MIN_SAMPLE_ROWS if options.needs_quantiles else 1
+    n_sampled = min(max(_SAMPLE_VALUES // max(n_columns, 1), min_rows), _MAX_SAMPLE_ROWS)
     return choose_rows(ranks, n_sampled)
+
+
+def is_enough_for_quantiles(n_sampled: int, n_rows: int) -> bool:
+    """Whether a sample of a table gives quantiles with the documented accuracy."""
+    return n_sampled >= min(n_rows, _MIN_SAMPLE_ROWS)

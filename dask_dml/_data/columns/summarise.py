@@ -250,7 +250,7 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
     names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
     ranks = rank_rows(np.concatenate([_number_rows(p.frame.index, p.number) for p in batch]))
-    sampled = draw_rows(ranks, len(names))
+    sampled = draw_rows(ranks, len(names), options)
 
     target = None
     sampled_rows = None
@@ -266,7 +266,7 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
     is_complete = np.ones(len(frame), bool)
     tiles = []
     for columns, values in reader.read_numbers():
-        tiles.append(NumberSummary.of_values(columns, values, sampled))
+        tiles.append(NumberSummary.of_values(columns, values, sampled, options.count_limit))
         n_missing[columns] = tiles[-1].statistics.missing
         if n_missing[columns].any():
             is_complete &= ~np.isnan(values).any(axis=0)

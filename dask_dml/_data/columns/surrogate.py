@@ -12,7 +12,8 @@ on only if fitting on it gives the same result as another pass would, which hold
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,6 +22,12 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._data.columns import summaries, target_sums
+from dask_dml._data.columns.number_summary import (
+    MAX_COUNTED_NUMBERS,
+    CountLimit,
+    NumberCounts,
+    add_counts,
+)
 from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
 from dask_dml._data.columns.summarise import PartialSummary, summarise_partition
 from dask_dml._data.columns.target_sums import TargetSums
@@ -28,26 +35,32 @@ from dask_dml._data.conversion import refuse_missing
 from dask_dml._data.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
 from dask_dml._data.dtypes import cast_categories
 from dask_dml._matrix.statistics import ColumnStatistics, Moments
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
+
+# Value counts that no step has requested have at most this many entries in all (12 MB).
+_MAX_UNREQUESTED_COUNTS = 2**19
 
 
 class ColumnValues(NamedTuple):
-    """A compact stand-in for one column of a large table: weighted values and a random sample."""
+    """A compact stand-in for some columns of one dtype: weighted values and a random sample.
 
+    The first axis of each array runs over the columns.
+    """
+
+    positions: NDArray[np.intp]  # in the table
     values: NDArray[Any]
-    counts: NDArray[np.float64]  # how many rows of the table each entry of `values` stands for
-    is_counted: bool  # whether `values` holds all distinct values of the column
+    counts: Array  # how many rows of the table each entry of `values` stands for
+    is_counted: NDArray[np.bool_]  # whether `values` holds all distinct values of the column
     sample: NDArray[Any]
 
     @classmethod
-    def of_counts(
-        cls, values: NDArray[Any], counts: NDArray[np.float64], n_sampled: int
-    ) -> ColumnValues:
-        """Create a column from all of its distinct numeric values and their counts."""
+    def of_counts(cls, position: int, values: Array, counts: Array, n_sampled: int) -> ColumnValues:
+        """Create one column from all of its distinct numeric values and their counts."""
         order = np.argsort(values, kind="stable")
-        order = order[counts[order] > 0]
-        values, counts = values[order], counts[order]
-        return cls(values, counts, True, _repeat_by_counts(values, counts, n_sampled))
+        order = order[None, counts[order] > 0]
+        sample = _repeat_by_counts(values[order], counts[order], n_sampled)
+        return cls(np.array([position]), values[order], counts[order], np.ones(1, bool), sample)
 
 
 class SurrogateSample(pd.DataFrame):
@@ -86,31 +99,37 @@ class SurrogateSample(pd.DataFrame):
         cls, names: pd.Index[Any], columns: Sequence[ColumnValues], n_rows: int
     ) -> SurrogateSample:
         """Assemble a `SurrogateSample` from columns whose ``sample`` arrays are equally long."""
-        n_values = max(len(column.values) for column in columns)
-        values, counts = {}, {}
-        for name, column in zip(names, columns, strict=True):
+        n_values = max(part.values.shape[1] for part in columns)
+        counts = np.zeros((len(names), n_values))
+        is_counted = np.empty(len(names), bool)
+        frames = []
+        for part in columns:
             # Shorter columns are padded by repeating their last value with a count of zero.
-            at = np.minimum(np.arange(n_values), len(column.values) - 1)
-            values[name] = np.concatenate([column.sample, column.values[at]])
-            counts[name] = np.append(column.counts, np.zeros(n_values - len(column.counts)))
-        surrogate = cls(values)
-        surrogate.counts = pd.DataFrame(counts)
-        surrogate.is_counted = pd.Series(
-            [column.is_counted for column in columns], surrogate.columns
-        )
-        surrogate.n_sampled, surrogate.n_rows, surrogate.targets = (
-            len(columns[0].sample),
-            n_rows,
-            {},
-        )
+            padded = part.values.take(np.arange(n_values), axis=1, mode="clip")
+            rows = np.hstack([part.sample, padded]).T
+            frames.append(pd.DataFrame(rows, columns=part.positions, copy=False))
+            counts[part.positions, : part.counts.shape[1]] = part.counts
+            is_counted[part.positions] = part.is_counted
+        surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
+        surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
+        surrogate.is_counted = pd.Series(is_counted, names)
+        surrogate.n_sampled = columns[0].sample.shape[1]
+        surrogate.n_rows = n_rows
+        surrogate.targets = {}
         surrogate.is_whole = surrogate.was_counted = False
         return surrogate
 
     @classmethod
     def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> SurrogateSample:
         """Build a `SurrogateSample` that contains all rows of a small numeric table."""
-        columns = [ColumnValues(values, np.ones(len(rows)), True, values) for values in rows.T]
-        surrogate = cls.of_columns(names, columns, len(rows))
+        columns = ColumnValues(
+            positions=np.arange(len(names)),
+            values=rows.T,
+            counts=np.ones(rows.T.shape),
+            is_counted=np.ones(len(names), bool),
+            sample=rows.T,
+        )
+        surrogate = cls.of_columns(names, [columns], len(rows))
         surrogate.is_whole = True
         return surrogate
 
@@ -127,21 +146,23 @@ class SurrogateSample(pd.DataFrame):
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
                 "column are needed"
             )
-        types = source.dtypes.items()
-        columns = [_describe(summary, str(name), dtype, was_counted) for name, dtype in types]
+        columns = [*_describe_columns(summary, source, was_counted)]
         surrogate = cls.of_columns(source.columns, columns, summary.n_rows)
         surrogate.was_counted = was_counted
         # The sample of a non-numeric column is generated from its value counts, independently of
         # the other columns. So the sampled rows are real rows only if all columns are numeric.
         surrogate.is_whole = surrogate.n_sampled == surrogate.n_rows and all(
-            column.values.dtype.kind in "biuf" and not np.isnan(summary.sampled(str(name))).all()
-            for name, column in zip(source.columns, columns, strict=True)
+            part.values.dtype.kind in "biuf"
+            and not np.isnan(_read_sample(summary, part.positions)).all(axis=1).any()
+            for part in columns
         )
-        surrogate.targets = {
-            name: _align_target(own.categories.target, len(column.values), len(surrogate.counts))
-            for name, column in zip(source.columns, columns, strict=True)
-            if (own := summary.non_numeric.get(str(name))) and own.categories.target is not None
-        }
+        for part in columns:
+            j = part.positions[0]  # A column with categories is a part by itself.
+            own = summary.non_numeric.get(summary.names[j])
+            if own and own.categories.target is not None:
+                surrogate.targets[source.columns[j]] = _align_target(
+                    own.categories.target, part.values.shape[1], len(surrogate.counts)
+                )
         return surrogate
 
     @classmethod
@@ -149,7 +170,9 @@ class SurrogateSample(pd.DataFrame):
         cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: Any
     ) -> SurrogateSample:
         """Join the columns of several numeric `SurrogateSample` objects for the same rows."""
-        n_sampled, columns = min(part.n_sampled for part in parts), []
+        n_sampled = min(part.n_sampled for part in parts)
+        columns = []
+        start = 0
         for part in parts:
             sample, values = part.sampled_rows.to_numpy(dtype), part.counted.to_numpy(dtype)
             if (
@@ -158,7 +181,10 @@ class SurrogateSample(pd.DataFrame):
                 ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
                 sample = np.sort(sample, axis=0)[ranks]
             counts = part.selected_counts.to_numpy()
-            columns += [*map(ColumnValues, values.T, counts.T, part.selected_is_counted, sample.T)]
+            is_counted = part.selected_is_counted.to_numpy()
+            positions = start + np.arange(part.shape[1])
+            columns.append(ColumnValues(positions, values.T, counts.T, is_counted, sample.T))
+            start += part.shape[1]
         surrogate = cls.of_columns(names, columns, parts[0].n_rows)
         surrogate.is_whole = all(part.is_whole for part in parts)
         return surrogate
@@ -195,6 +221,11 @@ class SurrogateSample(pd.DataFrame):
         return bool(np.all(self.selected_counts.sum().to_numpy()[is_number] > self.n_rows - 0.5))
 
     @property
+    def has_quantiles(self) -> bool:
+        """Whether `sampled_rows` is large enough to estimate quantiles."""
+        return summaries.is_enough_for_quantiles(self.n_sampled, self.n_rows)
+
+    @property
     def selected_counts(self) -> pd.DataFrame:
         """The weights in `counts`, without any columns that were dropped from this DataFrame."""
         return self.counts[self.columns]
@@ -216,9 +247,17 @@ class SurrogateSample(pd.DataFrame):
 
     def totals(self, column: int) -> pd.Series[float]:
         """Return the number of rows per distinct value of a column, sorted by value (NaN last)."""
-        counts = self.selected_counts.iloc[:, column]
+        counts = self.counts[self.columns[column]]
         values = pd.Series(self.counted.iloc[:, column].to_numpy())
         return counts.groupby(values, dropna=False).sum()
+
+    def compute_modes(self, columns: NDArray[np.intp]) -> Array:
+        """Return the smallest most frequent value of float columns that are not all missing."""
+        values = self.counted.iloc[:, columns].to_numpy(np.float64).T
+        counts = self.selected_counts.iloc[:, columns].to_numpy(np.int64).T
+        known = np.nonzero(~np.isnan(values))
+        totals = add_counts(NumberCounts(known[0], values[known], counts[known]))
+        return totals.keep_frequent(1).values
 
     def moments(self) -> tuple[NDArray[np.int64], NDArray[np.float64], NDArray[np.float64]]:
         """Return the number of non-missing values, the mean and the variance of each column."""
@@ -232,17 +271,51 @@ class SurrogateSample(pd.DataFrame):
         return np.rint(pooled.weight).astype(np.int64), mean, variance
 
 
-def make_summariser(table: FrameEncoding, counts: bool) -> Any:
+def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
+    """Apply a reduction such as `np.median` to the values of each column that are not NaN.
+
+    `np.nanmedian` and its kin loop over the columns in Python. Here, columns with equally many
+    values share one call.
+    """
+    ordered = np.sort(rows.T)
+    sizes = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
+    results = [reduce(ordered[sizes == size, :size], axis=1) for size in np.unique(sizes)]
+    return np.concatenate(results, axis=-1)[..., np.argsort(np.argsort(sizes, kind="stable"))]
+
+
+def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> SummaryOptions:
+    """Return the options for the summary of a table that has the dtypes of ``source``."""
+    if not counts:
+        n_values = min(_MAX_UNREQUESTED_COUNTS // max(source.shape[1], 1), MAX_COUNTED_NUMBERS)
+        return SummaryOptions(needs_quantiles=quantiles, count_limit=CountLimit(n_values))
+    # Numbers are counted as floats, which would confuse long integers. Those are counted by name.
+    is_named = [
+        not (isinstance(dtype, np.dtype) and dtype.kind in "iu" and dtype.itemsize < 8)
+        and dtype.kind != "f"
+        for dtype in source.dtypes
+    ]
+    frequent = CountLimit(summaries.MAX_COUNTED_CATEGORIES, keeps_frequent=True)
+    return SummaryOptions(
+        counted={*map(str, source.columns[is_named])},
+        needs_quantiles=quantiles,
+        count_limit=CountLimit() if all(is_named) else frequent,
+    )
+
+
+def make_summariser(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Any:
     """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
-    ones, and computes target statistics for each value.
+    ones, and computes target statistics for each value. If ``quantiles`` is set, the sample is large
+    enough for them however wide the table is.
     """
-    return bind_converter(partial(_summarise, table.columns, counts), table.converter)
+    options = choose_options(table.source, counts, quantiles)
+    return bind_converter(partial(_summarise, table.columns, options, counts), table.converter)
 
 
 def _summarise(
     columns: pd.Index[Any],
+    options: SummaryOptions,
     counts: bool,
     converter: Callable[[Any], Any],
     part: Any,
@@ -251,8 +324,9 @@ def _summarise(
 ) -> PartialSummary:
     groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
     rows = part if converter is unchanged else as_frame(part, converter, columns)
-    options = SummaryOptions(counted={*map(str, columns)} if counts else ())
     target = y if counts else None
+    if target is not None:  # Only values that are counted by name get target sums.
+        options = replace(options, counted={*map(str, columns)}, count_limit=CountLimit())
     return summarise_partition(
         rows, number, options=options, columns=columns, y=target, groups=groups
     )
@@ -264,17 +338,81 @@ def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSum
     return target.pool(np.append(np.arange(n_categories), [n_padded, n_values - 1]), n_padded + 1)
 
 
-def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -> ColumnValues:
-    """Build a compact stand-in for one column from the table's summary statistics."""
-    column, sampled_rows = summary.columns[name], summary.sampled(name)
+def _describe_columns(
+    summary: TableSummary, source: pd.DataFrame, was_counted: bool
+) -> Iterator[ColumnValues]:
+    """Build stand-ins for the numeric columns of each dtype, and for each other column."""
+    dtypes = source.dtypes.to_numpy()
+    is_numeric = np.array([dtype.kind in "biuf" for dtype in dtypes])
+    is_numeric &= [name not in summary.non_numeric for name in summary.names]
+    numeric = np.flatnonzero(is_numeric)
+    codes, distinct = pd.factorize(dtypes[numeric])
+    for code, dtype in enumerate(distinct):
+        yield from _describe_numbers(summary, numeric[codes == code], dtype)
+    for j in np.flatnonzero(~is_numeric).tolist():
+        yield _describe_column(summary, j, dtypes[j], was_counted)
+
+
+def _describe_numbers(
+    summary: TableSummary, positions: NDArray[np.intp], dtype: Any
+) -> Iterator[ColumnValues]:
+    """Describe numeric columns by their value counts, or else by their moments."""
+    numeric = summary.numeric
+    is_selected = np.isin(numeric.columns, positions)
+    listed = numeric.counts.select(is_selected)
+    sizes = np.bincount(listed.columns, minlength=len(is_selected))
+    needs_moments = is_selected & (sizes == 0) & ~numeric.is_counted
+    if needs_moments.any():
+        yield _describe_moments(summary, numeric.columns[needs_moments])
+    has_gaps = numeric.statistics.n_finite < summary.n_rows
+    plain = cast_categories([], dtype).dtype
+    for is_alike in (has_gaps, ~has_gaps):  # Only columns without gaps can keep their dtype.
+        is_own = is_selected & is_alike & ~needs_moments
+        if not is_own.any():
+            continue
+        values, counts = _pad_counts(listed.select(is_own), sizes[is_own])
+        with np.errstate(invalid="ignore", over="ignore"):
+            cast = values.astype(plain)
+        # A partition may hold fractions although Dask expects integers.
+        is_castable = plain.kind == "f" or np.array_equal(cast, values)
+        yield _complete_columns(
+            summary,
+            numeric.columns[is_own],
+            values=cast if is_castable else values,
+            counts=counts,
+            is_counted=numeric.is_counted[is_own],
+            n_infinite=numeric.statistics.infinite[is_own],
+        )
+
+
+def _pad_counts(listed: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
+    """Return values and counts with a row for each column, padded with its last value or NaN."""
+    is_listed = np.arange(max(sizes.max(), 1)) < sizes[:, None]
+    last = np.append(np.nan, listed.values)[np.where(sizes > 0, np.cumsum(sizes), 0)]
+    values = np.repeat(last[:, None], is_listed.shape[1], axis=1)
+    values[is_listed] = listed.values
+    counts = np.zeros(is_listed.shape)
+    counts[is_listed] = listed.counts
+    return values, counts
+
+
+def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> ColumnValues:
+    statistics = summary.numeric.statistics.take(summary.numeric.columns.searchsorted(positions))
+    values, counts = _match_moments(statistics)
+    is_counted = np.zeros(len(positions), bool)
+    return _complete_columns(summary, positions, values, counts, is_counted, statistics.infinite)
+
+
+def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: bool) -> ColumnValues:
+    """Describe a column that may hold values of any type."""
+    column = summary.columns[summary.names[j]]
     n_known = summary.n_rows - column.n_missing
     categories = column.categories.keep_frequent(summaries.MAX_COUNTED_CATEGORIES)
     is_counted = categories.n_counted + column.n_infinite >= n_known
-    values: NDArray[Any]
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
     if is_numeric and not is_counted and not (was_counted and categories):
-        values, counts = _match_moments(column.numbers)
-    elif column.times.days.n_finite and not categories:
+        return _describe_moments(summary, np.array([j]))
+    if column.times.days.n_finite and not categories:
         # A single date string stands in for a datetime column. That is enough to make scikit-learn
         # reject the column as non-numeric.
         values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
@@ -282,51 +420,81 @@ def _describe(summary: TableSummary, name: str, dtype: Any, was_counted: bool) -
     else:
         values = cast_categories(categories.names, dtype)
         counts = categories.counts.astype(np.float64)
-    is_number = values.dtype.kind in "biuf"
-    if column.n_infinite and is_number:
-        values, counts = np.append(values, np.inf), np.append(counts, column.n_infinite)
-    known = values, counts
-    if column.n_missing or not len(values):
-        values = values if is_number else values.astype(object)
-        values, counts = np.append(values, np.nan), np.append(counts, column.n_missing)
-    sample: NDArray[Any] = sampled_rows
-    has_numbers = is_number and not np.isnan(sampled_rows).all()
-    if is_counted or not has_numbers:
-        sample = _repeat_by_counts(values, counts, len(sampled_rows))
-        if pd.isna(sample).all() and len(known[0]):  # nearly all values are missing
-            sample = _repeat_by_counts(*known, len(sampled_rows))
-        if has_numbers:  # copy the real sample's rank order, to keep correlations between columns
-            sample[np.argsort(sampled_rows, kind="stable")] = np.sort(sample)
-    else:
-        sample[np.nanargmin(sample)] = np.nanmin(values)
-        sample[np.nanargmax(sample)] = np.nanmax(values)
-    return ColumnValues(values, counts, is_counted, sample)
+    if not len(values):
+        values = np.append(values, np.nan)
+        counts = np.zeros(1)
+    return _complete_columns(
+        summary,
+        np.array([j]),
+        values=values[None],
+        counts=counts[None],
+        is_counted=np.array([is_counted]),
+        n_infinite=np.array([column.n_infinite if values.dtype.kind in "biuf" else 0]),
+    )
 
 
-def _match_moments(numbers: ColumnStatistics) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return three weighted points with the same mean, variance and range as a column.
+def _complete_columns(
+    summary: TableSummary,
+    positions: NDArray[np.intp],
+    values: NDArray[Any],
+    counts: Array,
+    is_counted: NDArray[np.bool_],
+    n_infinite: NDArray[np.int64],
+) -> ColumnValues:
+    """Add the infinite and missing values of some columns to the others, and a sample."""
+    for value, n_rows in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
+        if n_rows.any():
+            last = np.where(n_rows > 0, np.float64(value), values[:, -1])
+            values = np.column_stack([values, last])
+            counts = np.column_stack([counts, n_rows])
+    sample = _repeat_by_counts(values, counts, len(summary.ranks))
+    known_counts = np.where(pd.isna(values), 0.0, counts)
+    scarce = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
+    sample[scarce] = _repeat_by_counts(values[scarce], known_counts[scarce], sample.shape[1])
+    if values.dtype.kind in "biuf":
+        real = _read_sample(summary, positions)
+        has_numbers = ~np.isnan(real).all(axis=1)
+        # Counted columns copy the real sample's rank order, to keep their correlations.
+        counted = np.flatnonzero(has_numbers & is_counted)
+        order = np.argsort(real[counted], kind="stable")
+        sample[counted[:, None], order] = np.sort(sample[counted])
+        if len(others := np.flatnonzero(has_numbers & ~is_counted)):
+            sample = sample.astype(np.float64, copy=False)
+            sample[others] = real[others]
+            sample[others, np.nanargmin(sample[others], axis=1)] = np.nanmin(values[others], axis=1)
+            sample[others, np.nanargmax(sample[others], axis=1)] = np.nanmax(values[others], axis=1)
+    return ColumnValues(positions, values, counts, is_counted, sample)
+
+
+def _read_sample(summary: TableSummary, positions: NDArray[np.intp]) -> Array:
+    """Return the sampled numbers of one column of any type, or of several numeric columns."""
+    if len(positions) == 1:
+        return summary.sampled(summary.names[positions[0]])[None]
+    return summary.numeric.sample[summary.numeric.columns.searchsorted(positions)]
+
+
+def _match_moments(numbers: ColumnStatistics) -> tuple[Array, Array]:
+    """Return, for each column, three weighted points with the same mean, variance and range.
 
     The points are the maximum, a second point, and the minimum with weight zero. The second point
     and the weights are chosen to match the mean and variance. By the Bhatia-Davis inequality
     (2000), the second point is never below the minimum.
     """
-    if not numbers.minimum < numbers.mean < numbers.maximum:  # the column is (nearly) constant
-        return np.array([numbers.maximum, numbers.minimum]), np.array(
-            [float(numbers.n_finite), 0.0]
-        )
-    ratio = (numbers.maximum - numbers.mean) / numbers.deviation
-    n_highest = numbers.n_finite / (1.0 + ratio**2)
-    other = max(numbers.mean - numbers.deviation / ratio, numbers.minimum)
-    values = np.array([numbers.maximum, other, numbers.minimum])
-    return values, np.array([n_highest, numbers.n_finite - n_highest, 0.0])
+    varies = (numbers.minimum < numbers.mean) & (numbers.mean < numbers.maximum)
+    has_variance = (numbers.scatter > 0.0) & np.isfinite(numbers.scatter)
+    half_range = 0.5 * numbers.maximum - 0.5 * numbers.minimum
+    with np.errstate(all="ignore"):
+        deviation = np.where(has_variance, np.sqrt(numbers.variance), half_range)
+        ratio = np.where(varies, (numbers.maximum - numbers.mean) / deviation, 0.0)
+        n_highest = numbers.n_finite / (1.0 + ratio**2)
+        other = np.fmax(numbers.mean - deviation / ratio, numbers.minimum)
+    values = np.column_stack([numbers.maximum, other, numbers.minimum])
+    return values, np.column_stack([n_highest, numbers.n_finite - n_highest, np.zeros(len(values))])
 
 
-def _repeat_by_counts(
-    values: NDArray[Any], counts: NDArray[np.float64], n_sampled: int
-) -> NDArray[Any]:
-    """Return a sample of ``n_sampled`` values, each repeated in proportion to its count."""
-    ends = np.cumsum(counts)
-    ranks = (np.arange(n_sampled) + 0.5) * (ends[-1] / max(n_sampled, 1))
-    at = np.minimum(np.searchsorted(ends, ranks, side="right"), len(values) - 1)
-    spread: NDArray[Any] = values[at]
-    return spread
+def _repeat_by_counts(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
+    """Return ``n_sampled`` values for each column, each repeated in proportion to its count."""
+    totals = np.cumsum(counts, axis=1)
+    ends = np.ceil(totals * n_sampled / np.maximum(totals[:, -1:], 1.0) - 0.5).astype(np.intp)
+    ends[:, -1] = n_sampled
+    return np.repeat(values, np.diff(ends, prepend=0).ravel()).reshape(len(values), n_sampled)
