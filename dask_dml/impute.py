@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import Any
 
 import numpy as np
 import pandas as pd
 import sklearn.impute
+from numpy.typing import NDArray
+from sklearn.utils.validation import validate_data
 
-from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
 from dask_dml._data.dtypes import as_pandas, check_numeric, float_type
 from dask_dml.errors import IncompatibleError
-from dask_dml.preprocessing._base import LazyTransformer, plain_text
+from dask_dml.preprocessing._base import LazyTransformer, as_matrix, plain_text
 
 __all__ = ["SimpleImputer"]
 
@@ -58,16 +61,32 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
                 "in-memory data: for Dask data, use the strategy 'mean', 'median', 'most_frequent' "
                 "or 'constant', and replace other missing-value markers with NaN"
             )
-        super()._fit_surrogate(X.counted)
         known = np.flatnonzero(X.counted.notna().any())
+        if self.strategy == "most_frequent":
+            self._fit_modes(X, known)
+            return
+        self._fit_matrix(X.counted)
         if self.strategy == "mean":
             self.statistics_[known] = X.moments()[1][known]
         elif self.strategy == "median":
-            sample = X.sampled_rows.to_numpy(np.float64)[:, known]
-            self.statistics_[known] = np.nanmedian(sample, axis=0)
-        elif self.strategy == "most_frequent":
-            for j in known:
+            sample = X.sampled_rows.to_numpy(np.float64)
+            self.statistics_[known] = reduce_known(np.median, sample)[known]
+
+    def _fit_modes(self, X: SurrogateSample, known: NDArray[np.intp]) -> None:
+        """Fit the strategy "most_frequent". ``known`` lists the columns that have any value."""
+        matrix = as_matrix(X.counted)
+        if matrix is None or matrix.dtype.kind != "f":
+            self._fit_matrix(X.counted)
+            for j in known.tolist():
                 self.statistics_[j] = X.totals(j).drop(np.nan, errors="ignore").idxmax()
+            return
+        # For floats, "mean" sets the same attributes, without a loop over the columns in Python.
+        fitted = copy(self).set_params(strategy="mean")
+        fitted._fit_matrix(X.counted)
+        vars(self).update(vars(fitted), strategy=self.strategy)
+        validate_data(self, X, skip_check_array=True)
+        self.statistics_: NDArray[Any] = fitted.statistics_.astype(np.float64)
+        self.statistics_[known] = X.compute_modes(known)
 
     def _is_affine(self, X: SurrogateSample) -> bool:
         return bool(pd.isna(self.missing_values))
@@ -77,9 +96,15 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             check_numeric(source)
 
     def _validate_input(self, X: Any, in_fit: bool) -> Any:
-        X = plain_text(as_pandas(X))
-        if hasattr(X, "iloc") and not in_fit and self._fit_dtype.kind == "f":
-            X = X.astype(float_type(X.dtypes))  # a partition without NaN may have an integer dtype
+        X = as_pandas(X)
+        expects_floats = not in_fit and self._fit_dtype.kind == "f"
+        # A partition without NaN may have an integer dtype.
+        if expects_floats and (matrix := as_matrix(X)) is not None:
+            floats = matrix.astype(float_type({*X.dtypes.tolist()}), copy=False)
+            return self._without_names(X)._validate_input(floats, in_fit)
+        X = plain_text(X)
+        if expects_floats and hasattr(X, "iloc"):
+            X = X.astype(float_type(X.dtypes))
         return super()._validate_input(X, in_fit)
 
     def _empty_output(self, dtype: Any) -> Any:

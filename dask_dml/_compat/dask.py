@@ -87,6 +87,8 @@ def freeze_partitions(*frames: Any) -> list[Any]:
     Frames that derive from the same source keep sharing it, and get the same partitions. No data is
     read, and Dask's configuration is left untouched.
     """
+    if len(frames) == 1 and not any(map(_needs_freezing, frames[0].expr.walk())):
+        return [*frames]  # `map_partitions` would build a Series for each column.
     together: Any = dd.map_partitions(_first, *frames, meta=UNUSED_META).expr
     nodes = [*together.walk()]
     if not any(map(_needs_freezing, nodes)):

@@ -19,6 +19,7 @@ To add a transformer:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any, Self
@@ -141,6 +142,19 @@ def plain_text(frame: Any) -> Any:
         if isinstance(dtype, pd.StringDtype | pd.ArrowDtype) and dtype.kind in "OU":
             frame[name] = frame[name].to_numpy(object, na_value=np.nan)
     return frame
+
+
+def as_matrix(X: object) -> NDArray[Any] | None:
+    """Return a DataFrame of NumPy numbers as one array, and None for anything else.
+
+    scikit-learn would make the same array, after inspecting each column in Python.
+    """
+    if not isinstance(X, pd.DataFrame):
+        return None
+    dtypes = {*X.dtypes.tolist()}
+    if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
+        return X.to_numpy(np.result_type(*dtypes))
+    return None
 
 
 def _apply(
@@ -462,6 +476,19 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         super().fit(X)
 
+    def _fit_matrix(self, X: pd.DataFrame) -> None:
+        """Fit a scikit-learn class that converts its input to one array."""
+        matrix = as_matrix(X)
+        super().fit(X if matrix is None else matrix)
+        validate_data(self, X, skip_check_array=True)
+
+    def _without_names(self, X: pd.DataFrame) -> Self:
+        """Check the column names of X, and return a copy that takes its values as an array."""
+        validate_data(self, X, reset=False, skip_check_array=True)
+        unnamed = copy(self)
+        vars(unnamed).pop("feature_names_in_", None)
+        return unnamed
+
     def _transform_surrogate(self, X: SurrogateSample) -> Any:
         """Derive the column statistics of the output from X, which holds those of the input.
 
@@ -506,3 +533,11 @@ class NumberTransformer(LazyTransformer):
 
     def _check_types(self, source: pd.DataFrame) -> None:
         check_numeric(source)
+
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
+        self._fit_matrix(X)
+
+    def _transform_rows(self, X: Any, **options: Any) -> Any:
+        if (matrix := as_matrix(X)) is None:
+            return super()._transform_rows(X, **options)
+        return self._without_names(X)._transform_rows(matrix, **options)

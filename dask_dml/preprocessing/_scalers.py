@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from inspect import signature
 from numbers import Real
 from typing import Any, Self
 
 import numpy as np
+import pandas as pd
 import sklearn.preprocessing
+from scipy.special import ndtri
+from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.supervision import supervised
-from dask_dml._data.columns.surrogate import SurrogateSample
+from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
 from dask_dml._data.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import refuse_extra_dimensions
-from dask_dml.preprocessing._base import NumberTransformer
+from dask_dml.preprocessing._base import NumberTransformer, as_matrix
 
 
 def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
@@ -130,7 +133,24 @@ class RobustScaler(NumberTransformer, sklearn.preprocessing.RobustScaler):
     _needs_quantiles = True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        super()._fit_surrogate(X.sampled_rows)  # type: ignore[arg-type]
+        # scikit-learn loops over the columns in Python, so its `fit` only checks the parameters.
+        self._fit_matrix(pd.DataFrame([0.0]))
+        validate_data(self, X, skip_check_array=True)
+        matrix = as_matrix(X.sampled_rows)
+        sample = check_array(
+            X.sampled_rows if matrix is None else matrix,
+            dtype=FLOAT_DTYPES,
+            ensure_all_finite="allow-nan",
+            input_name="X",
+        )
+        if self.with_centering:
+            self.center_ = reduce_known(np.median, sample)
+        if self.with_scaling:
+            low, high = reduce_known(partial(np.percentile, q=self.quantile_range), sample)
+            is_constant = high - low < 10 * np.finfo(high.dtype).eps
+            self.scale_ = np.where(is_constant, 1.0, high - low)
+            if self.unit_variance:
+                self.scale_ = self.scale_ / np.diff(ndtri(np.divide(self.quantile_range, 100.0)))
 
     def _is_affine(self, X: SurrogateSample) -> bool:
         return True
