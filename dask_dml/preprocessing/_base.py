@@ -29,7 +29,7 @@ import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator, OneToOneFeatureMixin
 from sklearn.utils.metaestimators import available_if
@@ -44,6 +44,7 @@ from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.columns.summaries import TableSummary
 from dask_dml._data.columns.summarise import sum_partitions
 from dask_dml._data.columns.surrogate import SurrogateSample, make_summariser
+from dask_dml._data.compute import sent_once_if_large
 from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._data.coordinates import is_data_array, read_coordinates
 from dask_dml._data.dask_arrays import (
@@ -157,21 +158,28 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     return None
 
 
+def bind_step(function: Callable[..., Any], before: FrameEncoding) -> Any:
+    """Return the converter ``part -> function(before.columns, before.converter, part)``."""
+    converter = bind_converter(partial(function, before.columns), before.converter)
+    return converter if is_dask_collection(converter) else sent_once_if_large(converter)
+
+
 def _apply(
-    step: LazyTransformer, columns: pd.Index[Any], before: Callable[[Any], Any], part: Any
+    transform: Callable[[Any], Any], columns: pd.Index[Any], before: Callable[[Any], Any], part: Any
 ) -> Any:
-    """Transform one partition with the earlier steps, ``before``, and then with ``step``.
+    """Transform one partition with the earlier steps, ``before``, and then with ``transform``.
 
     ``columns`` are the names of the features that ``before`` produces.
     """
     rows = before(part)
-    dtype = getattr(rows, "dtype", np.dtype(np.float64))
     rows = rows.toarray() if is_csr(rows) else rows
     if isinstance(rows, np.ndarray):
         rows = pd.DataFrame(rows, part.index, columns)
+    return transform(rows)
+
+
+def _transform_partition(step: LazyTransformer, dtype: DTypeLike, rows: Any) -> Any:
     result = step._transform_rows(rows) if len(rows) else step._empty_output(dtype)
-    if isinstance(result, CategoricalBlock):
-        return CategoricalBlock(result.numbers, result.codes, result.sizes)
     if issparse(result) and getattr(step, "sparse_output", False):
         return as_csr(result)
     return np.asarray(as_dense(result))
@@ -386,7 +394,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         encoding = replace(
             before,
             frame=frame,
-            converter=bind_converter(partial(_apply, step, before.columns), before.converter),
+            converter=bind_step(partial(_apply, step._make_transform(before.dtype)), before),
             columns=self._names_out,
             dtype=empty.dtype,
             row_nbytes=row_nbytes,
@@ -394,6 +402,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             has_codes=isinstance(empty, CategoricalBlock),
         )
         return EncodedRows.of_frame(encoding)
+
+    def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
+        """Return the function that workers apply to each partition, whose type is ``dtype``."""
+        return partial(_transform_partition, self, dtype)
 
     @property
     def _names_out(self) -> pd.Index[Any]:

@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable, Sequence
+from copy import copy
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pandas as pd
 import sklearn.preprocessing
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
+from sklearn.utils.validation import validate_data
 
+from dask_dml._compat.sklearn import with_default_output
+from dask_dml._data.columns.category_keys import ABSENT
 from dask_dml._data.columns.encoders import NamedBlock
 from dask_dml._data.columns.summaries import MAX_COUNTED_CATEGORIES
 from dask_dml._data.columns.surrogate import SurrogateSample
 from dask_dml._data.conversion import is_frame
+from dask_dml._data.dask_frames import compose_converters
 from dask_dml._data.dtypes import as_pandas, category_name
-from dask_dml._matrix.categorical import NO_CATEGORY
+from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._matrix.operations import as_dense
 from dask_dml.errors import DataError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
+from dask_dml.preprocessing._category_lookup import CategoryLookup
 
 
 class Encoder(LazyTransformer):
@@ -61,6 +70,23 @@ class Encoder(LazyTransformer):
     def _inverse_type(self, X: Any) -> Any:
         types = {categories.dtype for categories in self.categories_}
         return np.result_type(*types) if self.handle_unknown == "error" else object
+
+    def _tabulate(self, encode: Callable[[Any, Any], NDArray[Any]]) -> list[NDArray[Any]]:
+        """Return each column's output for its categories, and then for an unknown value.
+
+        ``encode(encoder, X)`` is called with an encoder whose categories are their positions.
+        """
+        sizes = [*map(len, self.categories_)]
+        numbered = copy(self)
+        numbered.categories_ = [*map(np.arange, sizes)]
+        numbered.sparse_output = True  # Only `OneHotEncoder` reads this.
+        vars(numbered).pop("feature_names_in_", None)
+        rows = np.arange(max(sizes) + 1)[:, None]
+        unknown = 0 if self.handle_unknown == "error" else ABSENT
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Found unknown categories")
+            outputs = encode(numbered, np.where(rows < sizes, rows, unknown))
+        return [outputs[: size + 1, j].copy() for j, size in enumerate(sizes)]
 
     def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
         """Return ``(distinct, at)``, where ``distinct`` holds each column's distinct values.
@@ -107,7 +133,11 @@ class Encoder(LazyTransformer):
             # Missing values may be None or NaN, so use whichever of the two `fit` saw.
             missing = known[-1] if len(known) and pd.isna(known[-1]) else np.nan
             converted = np.where(values.isna(), missing, values.to_numpy(object))
-        if len(known) and isinstance(known[0], str):
+        if (
+            len(known)
+            and isinstance(known[0], str)
+            and not isinstance(values.dtype, pd.StringDtype)
+        ):
             is_known = ~pd.isna(converted)
             converted = converted.astype(object)
             converted[is_known] = [category_name(value) for value in converted[is_known]]
@@ -145,14 +175,27 @@ class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
         if not self.sparse_output:
             return super()._transform_rows(self._as_fitted(X) if hasattr(X, "iloc") else X)
         distinct, at = self._distinct_rows(X)
-        one_hot = super()._transform_rows(distinct)
+        return self._block(np.take_along_axis(self._compute_codes(distinct), at, axis=0))
+
+    def _compute_codes(self, X: Any) -> NDArray[np.int32]:
+        one_hot = super()._transform_rows(X)
         offsets = np.cumsum([0, *self._n_features_outs])
         group = np.searchsorted(offsets, one_hot.indices, side="right") - 1
         codes = np.full((one_hot.shape[0], len(self.categories_)), NO_CATEGORY, np.int32)
         codes[np.repeat(np.arange(len(codes)), np.diff(one_hot.indptr)), group] = (
             one_hot.indices - offsets[group]
         )
-        return self._block(np.take_along_axis(codes, at, axis=0))
+        return codes
+
+    def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
+        tables = self._tabulate(OneHotEncoder._compute_codes)
+        to_codes = partial(_look_up, CategoryLocator(self), tables)
+        to_block = partial(_make_block, self._n_features_outs, self.dtype)
+        encode = compose_converters(to_codes, to_block)
+        transform: Callable[[Any], Any] = (
+            encode if self.sparse_output else compose_converters(encode, as_dense)
+        )
+        return transform
 
     def _empty_output(self, dtype: Any) -> Any:
         if not self.sparse_output:
@@ -160,12 +203,9 @@ class OneHotEncoder(Encoder, sklearn.preprocessing.OneHotEncoder):
         return self._block(np.empty((0, len(self.categories_)), np.int32))
 
     def _block(self, codes: NDArray[np.int32]) -> NamedBlock:
-        sizes = tuple(map(int, self._n_features_outs))
-        if 0 in sizes:  # a column whose only category is dropped has no features
-            codes = np.ascontiguousarray(codes[:, np.array(sizes) > 0])
-            sizes = tuple(size for size in sizes if size)
+        block = _make_block(self._n_features_outs, self.dtype, codes)
         names = pd.Index(self.get_feature_names_out(), dtype=object)
-        return NamedBlock(np.empty((len(codes), 0), self.dtype), codes, sizes, names)
+        return NamedBlock(block.numbers, block.codes, block.sizes, names)
 
     @property
     def _sources(self) -> list[int]:
@@ -212,3 +252,74 @@ class OrdinalEncoder(Encoder, sklearn.preprocessing.OrdinalEncoder):
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         distinct, at = self._distinct_rows(X)
         return np.take_along_axis(np.asarray(super()._transform_rows(distinct)), at, axis=0)
+
+    def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
+        tables = self._tabulate(sklearn.preprocessing.OrdinalEncoder.transform)
+        return partial(_look_up, CategoryLocator(self), tables)
+
+
+class CategoryLocator:
+    """Locates the cells of partitions among the categories of a fitted encoder.
+
+    To get scikit-learn's errors and warnings, the column names and the unknown values are shown to
+    a small encoder, which knows one category of each column.
+    """
+
+    def __init__(self, encoder: Encoder) -> None:
+        self._lookups = [*map(CategoryLookup, encoder.categories_)]
+        self._names = getattr(encoder, "feature_names_in_", range(encoder.n_features_in_))
+        handle_unknown = getattr(encoder, "handle_unknown", "ignore")
+        checker = OneHotEncoder(
+            handle_unknown="ignore" if handle_unknown == "use_encoded_value" else handle_unknown,
+            drop=None if getattr(encoder, "drop", None) is None else "if_binary",
+        )
+        self._checker = with_default_output(checker)
+        firsts = self._make_frame([categories[:1] for categories in encoder.categories_])
+        sklearn.preprocessing.OneHotEncoder.fit(self._checker, firsts)
+
+    def locate(self, rows: Any) -> list[NDArray[np.int32]]:
+        """Return the positions for each column, with `ABSENT` for unknown values."""
+        if not len(rows):
+            return [np.empty(0, np.int32)] * len(self._lookups)
+        frame = rows if is_frame(rows) else pd.DataFrame(as_dense(rows))
+        validate_data(self._checker, frame, reset=False, skip_check_array=True)
+        columns = [column for _, column in frame.items()]
+        positions = [*map(CategoryLookup.locate, self._lookups, columns)]
+        if any(ABSENT in own for own in positions):
+            examples = [*map(self._select_unknown, range(len(columns)), columns, positions)]
+            self._checker._compute_codes(self._make_frame(examples))
+        return positions
+
+    def _select_unknown(
+        self, j: int, column: pd.Series[Any], positions: NDArray[np.int32]
+    ) -> NDArray[Any]:
+        """Return the unknown values that matter for a message, or else a known one."""
+        rows = np.flatnonzero(positions == ABSENT)
+        if not len(rows):
+            return np.asarray(self._checker.categories_[j])
+        if self._checker.handle_unknown != "error":  # Infinity is refused even then.
+            is_infinite = column.dtype.kind == "f" and column.take(rows).isin([np.inf, -np.inf])
+            rows = rows[[np.argmax(is_infinite)]]
+        return np.asarray(self._checker._plain(column.take(rows), j))
+
+    def _make_frame(self, columns: Sequence[NDArray[Any]]) -> pd.DataFrame:
+        rows = np.arange(max(map(len, columns)))
+        padded = (values.take(rows, mode="clip") for values in columns)
+        series = (pd.Series(values, dtype=values.dtype) for values in padded)
+        return pd.DataFrame(dict(zip(self._names, series, strict=True)))
+
+
+def _look_up(locator: CategoryLocator, tables: Sequence[NDArray[Any]], rows: Any) -> NDArray[Any]:
+    encoded = np.empty((len(rows), len(tables)), tables[0].dtype)
+    for j, positions in enumerate(locator.locate(rows)):
+        encoded[:, j] = tables[j].take(positions)
+    return encoded
+
+
+def _make_block(
+    sizes: Sequence[int], dtype: DTypeLike, codes: NDArray[np.int32]
+) -> CategoricalBlock:
+    if 0 in sizes:  # a column whose only category is dropped has no features
+        codes = np.ascontiguousarray(codes[:, np.array(sizes) > 0])
+    kept_sizes = tuple(int(size) for size in sizes if size)
+    return CategoricalBlock(np.empty((len(codes), 0), dtype), codes, kept_sizes)

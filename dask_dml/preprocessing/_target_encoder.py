@@ -11,11 +11,11 @@ from typing import Any, Self
 
 import numpy as np
 import sklearn.preprocessing
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml._compat.sklearn import validate_params, with_default_output
+from dask_dml._compat.sklearn import validate_params
 from dask_dml._data.columns.cross_fitting import with_random_groups
 from dask_dml._data.columns.encoders import GROUP_COLUMN
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
@@ -30,11 +30,12 @@ from dask_dml._data.dask_frames import (
     EncodedRows,
     FrameEncoding,
     as_frame,
-    bind_converter,
     unchanged,
 )
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._encoders import Encoder
+from dask_dml.preprocessing._base import bind_step
+from dask_dml.preprocessing._encoders import CategoryLocator, Encoder
 
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
 
@@ -140,7 +141,7 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         n_folds, y = self._count_folds(), self._get_target(table, y)
         table = self._fit_table(table, y)
-        X, plain = table.surrogate, with_default_output(self)
+        X = table.surrogate
         if self.classes_ is not None:
             sizes = X.targets[X.columns[0]].count_labels()
             if (fewest := int(sizes.min())) < n_folds <= sizes.max():
@@ -151,15 +152,18 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
                     stacklevel=3,
                 )
         sums = self._sum_by_category(X)
-        encoders = [copy(plain)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
+        tables = _stack_encodings(
+            [copy(self)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
+        )
+        locator = CategoryLocator(self)
         encoding = replace(
             table,
             frame=with_random_groups(table.frame, y, table.lengths or ()),
-            converter=bind_converter(partial(_cross_fit, encoders, table.columns), table.converter),
+            converter=bind_step(partial(_cross_fit, locator, tables), table),
             columns=self._names_out,
             dtype=np.dtype(np.float64),
             row_nbytes=8 * len(self._sources),
-            surrogate=self._cross_fit_surrogate(X, encoders),
+            surrogate=self._cross_fit_surrogate(X, locator, tables),
             has_codes=False,
         )
         return EncodedRows.of_frame(encoding)
@@ -183,34 +187,31 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         return int(n_folds)
 
     def _cross_fit_surrogate(
-        self, X: SurrogateSample, encoders: Sequence[TargetEncoder]
+        self, X: SurrogateSample, locator: CategoryLocator, tables: Sequence[Array]
     ) -> SurrogateSample:
         """Return the column statistics of `fit_transform`'s output, for the next pipeline step.
 
         Each fold has its own encoder, so an output column has one value per category and fold.
         """
-        codes, is_known = self._transform(X.counted, **_OPTIONS)
-        by_category = self._pool_targets(X, np.where(is_known, codes, -1))
-        folds = [~select_training_groups(fold, len(encoders)) for fold in range(len(encoders))]
+        by_category = self._pool_targets(X, np.column_stack(locator.locate(X.counted)))
+        n_folds = len(tables[0])
+        folds = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
         label = self._encoded_labels[0]
         columns = []
         for k, j in enumerate(self._sources):
-            # Samples with an unknown category are encoded as the target mean.
-            means = [np.ravel(each.target_mean_) for each in encoders]
-            values = np.array(
-                [
-                    np.append(each.encodings_[k], mean[k % len(mean)])
-                    for each, mean in zip(encoders, means, strict=True)
-                ]
-            )
             counts = np.array([by_category[j].compute_moments(label, own).weight for own in folds])
-            columns.append(ColumnValues.of_counts(k, values.ravel(), counts.ravel(), X.n_sampled))
+            columns.append(
+                ColumnValues.of_counts(k, tables[k].ravel(), counts.ravel(), X.n_sampled)
+            )
         return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         distinct, at = self._distinct_rows(X)
         encoded = np.asarray(super()._transform_rows(distinct))
         return np.take_along_axis(encoded, at[:, self._sources], axis=0)
+
+    def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
+        return partial(_encode, CategoryLocator(self), _stack_encodings([self]), 0)
 
     def _empty_output(self, dtype: Any) -> Any:
         return np.empty((0, len(self._sources)))
@@ -221,14 +222,39 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
 
 
-def _cross_fit(
-    encoders: Sequence[TargetEncoder], columns: Any, before: Callable[[Any], Any], part: Any
-) -> NDArray[np.float64]:
-    """Encode each row of a partition with the encoder that was fitted without the row's fold."""
-    folds, X = part[GROUP_COLUMN].to_numpy() % len(encoders), part.drop(columns=GROUP_COLUMN)
-    X = X if before is unchanged else as_frame(X, before, columns)
-    encoded = np.empty((len(X), len(encoders[0]._sources)))
-    for fold, encoder in enumerate(encoders):
-        if len(rows := np.flatnonzero(folds == fold)):
-            encoded[rows] = encoder._transform_rows(X.iloc[rows])
+def _stack_encodings(encoders: Sequence[TargetEncoder]) -> list[Array]:
+    """Return a table for each output column, with a row for each encoder.
+
+    A row holds the encodings of the categories, and then the target mean for unknown ones.
+    """
+    means = np.array([np.ravel(each.target_mean_) for each in encoders])
+    by_output = zip(*(each.encodings_ for each in encoders), strict=True)
+    return [
+        np.column_stack([np.stack(encodings), means[:, k % means.shape[1]]])
+        for k, encodings in enumerate(by_output)
+    ]
+
+
+def _encode(
+    locator: CategoryLocator, tables: Sequence[Array], folds: NDArray[np.int64] | int, X: Any
+) -> Array:
+    positions = locator.locate(X)
+    n_outputs = len(tables) // len(positions)
+    encoded = np.empty((len(X), len(tables)))
+    for k, table in enumerate(tables):
+        encoded[:, k] = table[folds, positions[k // n_outputs]]
     return encoded
+
+
+def _cross_fit(
+    locator: CategoryLocator,
+    tables: Sequence[Array],
+    columns: Any,
+    before: Callable[[Any], Any],
+    part: Any,
+) -> Array:
+    """Encode each row of a partition with the encodings that were fitted without its fold."""
+    folds = part[GROUP_COLUMN].to_numpy() % len(tables[0])
+    X = part.drop(columns=GROUP_COLUMN)
+    X = X if before is unchanged else as_frame(X, before, columns)
+    return _encode(locator, tables, folds, X)
