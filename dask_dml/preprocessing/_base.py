@@ -108,8 +108,11 @@ def open_table(X: Any) -> Any:
         import dask.dataframe as dd
 
         lengths = known_lengths(X)
+        X = with_whole_samples(X)
+        # Every task carries the labels, and a range takes no space.
+        labels = pd.RangeIndex(X.shape[1]) if rows.names is None else rows.names
         with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
-            X = dd.from_dask_array(with_whole_samples(X), columns=rows.names)
+            X = dd.from_dask_array(X, columns=labels)
     if not is_dask_frame(X):
         return X
     if X.ndim != 2:

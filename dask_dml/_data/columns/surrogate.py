@@ -306,8 +306,8 @@ def make_summariser(table: FrameEncoding, counts: bool, quantiles: bool = False)
     """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
-    ones, and computes target statistics for each value. If ``quantiles`` is set, the sample is large
-    enough for them however wide the table is.
+    ones, and computes target statistics for each value. If ``quantiles`` is set, the sample is
+    large enough for them however wide the table is.
     """
     options = choose_options(table.source, counts, quantiles)
     return bind_converter(partial(_summarise, table.columns, options, counts), table.converter)
