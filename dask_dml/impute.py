@@ -83,7 +83,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         # For floats, "mean" sets the same attributes, without a loop over the columns in Python.
         fitted = copy(self).set_params(strategy="mean")
         fitted._fit_matrix(X.counted)
-        vars(self).update(vars(fitted), strategy=self.strategy)
+        self.__dict__.update(vars(fitted), strategy=self.strategy)
         validate_data(self, X, skip_check_array=True)
         self.statistics_: NDArray[Any] = fitted.statistics_.astype(np.float64)
         self.statistics_[known] = X.compute_modes(known)

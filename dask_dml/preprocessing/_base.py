@@ -501,7 +501,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Check the column names of X, and return a copy that takes its values as an array."""
         validate_data(self, X, reset=False, skip_check_array=True)
         unnamed = copy(self)
-        vars(unnamed).pop("feature_names_in_", None)
+        unnamed.__dict__.pop("feature_names_in_", None)
         return unnamed
 
     def _transform_surrogate(self, X: SurrogateSample) -> Any:

@@ -80,7 +80,7 @@ class Encoder(LazyTransformer):
         numbered = copy(self)
         numbered.categories_ = [*map(np.arange, sizes)]
         numbered.sparse_output = True  # Only `OneHotEncoder` reads this.
-        vars(numbered).pop("feature_names_in_", None)
+        numbered.__dict__.pop("feature_names_in_", None)
         rows = np.arange(max(sizes) + 1)[:, None]
         unknown = 0 if self.handle_unknown == "error" else ABSENT
         with warnings.catch_warnings():
