@@ -17,15 +17,18 @@ import logging
 import pickle
 import reprlib
 import time
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from contextvars import copy_context
+from copy import deepcopy
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import dask
+import dask.array as da
 import numpy as np
 import sklearn.compose
 import sklearn.feature_extraction.text
@@ -42,7 +45,7 @@ from sklearn.utils import get_tags
 from sklearn.utils.parallel import Parallel, delayed
 
 from dask_dml import compose, decomposition, impute, preprocessing
-from dask_dml._base.interop import takes_lazy_data
+from dask_dml._base.interop import takes_lazy_data, to_memory
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import (
     fit_and_score,
@@ -56,14 +59,16 @@ from dask_dml._compat.sklearn import (
     score_fitted,
 )
 from dask_dml._data.compute import key_about
+from dask_dml._data.dask_arrays import with_known_chunks
 from dask_dml._data.dask_frames import unchanged
+from dask_dml._data.indexing import DatasetRows, select_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.packing import pack_call
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._distributed.driver import current_driver
+from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.client import is_in_task
 from dask_dml._supervision.scope import using_cluster
-from dask_dml._utils.pipelines import walk_steps
 from dask_dml._utils.warning_redirect import redirect_warnings
 from dask_dml.errors import ClusterError, DaskDMLError
 from dask_dml.feature_extraction import text
@@ -85,9 +90,8 @@ _N_JOBS = 1000
 _LARGE_OPTIONS = ("train", "test", "fit_params", "score_params")
 # Linear models can be fitted jointly if they differ only in these parameters.
 _PENALTIES = ("C", "alpha", "l1_ratio")
-# `_ROW_WISE` lists the transformers that treat each row independently and whose `fit_transform`
-# equals `fit` followed by `transform`. The second condition rules out `TargetEncoder`, and
-# scikit-learn's `PCA`, whose `fit_transform` may be an approximation.
+# `_ROW_WISE` lists the transformers that treat each row independently, and whose output is known
+# to be a table or matrix that can be cached.
 _COMMON_PREPROCESSORS = (
     "MinMaxScaler OneHotEncoder OrdinalEncoder PolynomialFeatures QuantileTransformer RobustScaler "
     "SplineTransformer StandardScaler"
@@ -126,13 +130,18 @@ class _Fit:
     def run(self) -> dict[str, Any]:
         """Fit and score the candidate on its own, with scikit-learn's code."""
         options = self.options | dict(zip(("train", "test"), self.split, strict=True))
-        if open_rows(self.X).is_lazy:
+        if self.is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
         return fit_and_score(self.estimator, self.X, self.y, **options)
 
     def raise_error(self) -> None:
         """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
         replace(self, options=self.options | {"error_score": "raise"}).run()
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block."""
+        return open_rows(self.X).is_lazy
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -149,7 +158,7 @@ class _Fit:
         """The row indices of the training set and of the test set."""
         train, test = as_indices(self.options["train"]), as_indices(self.options["test"])
         # With sorted indices, each partition is read only once.
-        if open_rows(self.X).is_lazy:
+        if self.is_lazy:
             train, test = np.sort(train), np.sort(test)
         return train, test
 
@@ -174,13 +183,18 @@ class _Fit:
         )
 
     @property
+    def is_linear(self) -> bool:
+        """Whether the last step is a linear model that can be fitted jointly with others."""
+        return bool(get_penalty_parameters(self.build_steps(self.parameters)[1]))
+
+    @property
     def suits_a_task(self) -> bool:
         """Whether the candidate is from another library, and none of it has to run here."""
         estimator = self._configure(self.parameters)
         parameters = estimator.get_params().items()
         return not (
             takes_lazy_data(estimator)
-            or open_rows(self.X).is_lazy
+            or self.is_lazy
             or has_callbacks(self.options.get("caller"))
             or any(name.endswith("callbacks") and value for name, value in parameters)
         )
@@ -222,6 +236,74 @@ class _Fit:
     def _configure(self, parameters: Mapping[str, Any]) -> Any:
         estimator = clone(self.estimator)
         return estimator.set_params(**clone(parameters, safe=False)) if parameters else estimator
+
+
+class _Features(NamedTuple):
+    """What a pipeline's last step gets in one split.
+
+    It is fitted on the output of `fit_transform`, but scored on that of `transform`. For the
+    training rows, these differ if a transformer cross-fits target means.
+    """
+
+    train: Any
+    test: Any
+    scored_train: Any = None  # only if training scores are wanted
+
+
+@dataclass(frozen=True, eq=False)
+class _LastStepFit(_Fit):
+    """A fit on features that it shares with other candidates.
+
+    The target and the metadata still have all ``n_rows`` rows, and the split refers to those.
+    """
+
+    X: _Features
+    n_rows: int
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block."""
+        return open_rows(self.X.train).is_lazy
+
+    def run(self) -> dict[str, Any]:
+        """Fit and score the last step, and return the same as `fit_and_score`."""
+        train, test = self.split
+        scored = {"test_scores": (self.X.test, test)}
+        if self.options["return_train_score"]:
+            scored["train_scores"] = self.X.scored_train, train
+        scorer = self.options["scorer"]
+        error_score = self.options["error_score"]
+        model = self._configure(self.parameters)
+        result: dict[str, Any] = {"fit_error": None, "n_test_samples": len(test)}
+
+        started_s = time.perf_counter()
+        X, y, params = self._select_arguments(self.X.train, train, "fit_params")
+        try:
+            model.fit(X, y, **params)
+        except Exception:
+            if error_score == "raise":
+                raise
+            result["fit_error"] = traceback.format_exc()
+        fitted_s = time.perf_counter()
+
+        for name, (features, rows) in scored.items():
+            if result["fit_error"]:
+                result[name] = dict.fromkeys(get_scorers(scorer) or (), error_score) or error_score
+            else:
+                X, y, params = self._select_arguments(features, rows, "score_params")
+                adapted = adapt_to_lazy_data(scorer) if self.is_lazy else scorer
+                result[name] = score_fitted(model, X, y, adapted, params, error_score)
+        result["fit_time"] = fitted_s - started_s
+        result["score_time"] = time.perf_counter() - fitted_s
+        return result
+
+    def _select_arguments(
+        self, features: Any, rows: NDArray[np.intp], option: str
+    ) -> tuple[Any, Any, dict[str, Any]]:
+        # A model such as ``Ridge(copy_X=False)`` overwrites its input.
+        X = features if self.is_lazy else deepcopy(features)
+        params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
+        return X, _select_target(self.y, rows), params
 
 
 @dataclass(eq=False)
@@ -309,21 +391,21 @@ class SharedPasses(ParallelBackendBase):
             sharing = {job: fit for job, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
             for group in _group_fits(sharing, by_split=True):
-                with ExitStack() as stack:
-                    if shared := _transform_once([fits[job] for job in group], stack):
-                        encoded = dict(zip(group, shared, strict=True))
-                        self._run_together(encoded)
-                        self._run_separately(encoded)
+                self._run_split({job: fits[job] for job in group})
             self._run_separately(fits)
         have_failed = [bool(job.results and job.results[0]["fit_error"]) for job in fits]
         self.failed = next(iter(fits.values())) if fits and all(have_failed) else None
 
+    def _run_split(self, fits: Mapping[_Batch, _Fit]) -> None:
+        """Run fits that have the same split and transformers, if they have work to share."""
+        with ExitStack() as stack:
+            if shared := _transform_once([*fits.values()], stack):
+                last_steps = dict(zip(fits, shared, strict=True))
+                self._run_together(_join_features(last_steps))
+                self._run_separately(last_steps)
+
     def _run_together(self, fits: Mapping[_Batch, _Fit]) -> None:
-        linear = {
-            job: fit
-            for job, fit in fits.items()
-            if job.results is None and get_penalty_parameters(fit.build_steps(fit.parameters)[1])
-        }
+        linear = {job: fit for job, fit in fits.items() if job.results is None and fit.is_linear}
         for group in _group_fits(linear, *_PENALTIES):
             if results := _fit_together([fits[job] for job in group]):
                 self._finish(group, results)
@@ -341,12 +423,12 @@ class SharedPasses(ParallelBackendBase):
         pending = [job for job in fits if job.results is None]
         # Lazy data requires threads: other processes have no Dask client, and each would receive a
         # copy of the cached data. A driver on a worker is not allowed to start processes.
-        if current_driver() or any(open_rows(fits[job].X).is_lazy for job in pending):
+        if current_driver() or any(fits[job].is_lazy for job in pending):
             # The context holds the current client, and joblib's threads do not inherit it.
             calls = [delayed(copy_context().run)(fits[job].run) for job in pending]
             run = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
         else:
-            calls = [delayed(_Fit.run)(fits[job]) for job in pending]
+            calls = [delayed(fits[job].run)() for job in pending]
             run = Parallel(self._n_jobs, return_as="generator")
         self._finish(pending, run(calls))
 
@@ -393,7 +475,7 @@ def _run_as_tasks(fits: Sequence[_Fit]) -> Iterator[tuple[int, dict[str, Any]]]:
             try:
                 for number, fit in enumerate(fits):
                     large = {name: share(fit.options[name]) for name in _LARGE_OPTIONS}
-                    sent = _Fit(fit.estimator, share(fit.X), share(fit.y), fit.options | large)
+                    sent = replace(fit, X=share(fit.X), y=share(fit.y), options=fit.options | large)
                     key = key_about("search-fit", fit.name)
                     numbers[submit(key, _run_in_task, sent, get_config())] = number
             except (pickle.PicklingError, TypeError) as error:
@@ -503,7 +585,7 @@ def _fit_together(fits: Sequence[_Fit]) -> list[dict[str, Any]] | None:
     return results
 
 
-def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | None:
+def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_LastStepFit] | None:
     """Run a pipeline's transformers once, and return new fits that train only its last step.
 
     The given fits must have the same split and the same transformer parameters. The transformers
@@ -520,37 +602,75 @@ def _transform_once(fits: Sequence[_Fit], stack: ExitStack) -> Sequence[_Fit] | 
         or not hasattr(last, "__sklearn_tags__")
         # A pairwise estimator would mistake the features for a precomputed kernel matrix.
         or get_tags(last).input_tags.pairwise
-        or (open_rows(first.X).is_lazy and not takes_lazy_data([steps, last]))
+        or (first.is_lazy and not takes_lazy_data([steps, last]))
         or not all(name.startswith(prefix) for name in fit_params)
     ):
         return None
-    X, y, (train, test) = first.X, first.y, first.split
-    fit_params = {name.removeprefix(prefix): value for name, value in fit_params.items()}
-    overrides: dict[str, Any] = {
-        "fit_params": fit_params,
-        "score_params": options["score_params"] or {},
-    }
+    train, test = first.split
+    scored = [test, train] if options["return_train_score"] else [test]
     try:
-        used = np.union1d(train, test)
-        if len(used) < num_samples(X):
-            overrides = {name: index_metadata(X, each, used) for name, each in overrides.items()}
-            X, y = (None if each is None else safe_indexing(each, used) for each in (X, y))
-            train, test = np.searchsorted(used, train), np.searchsorted(used, test)
+        features = [safe_indexing(first.X, rows) for rows in (train, *scored)]
         if steps:
-            target = None if y is None else safe_indexing(y, train)
-            fitted = clone(Pipeline(steps)).fit(safe_indexing(X, train), target)
-            if any(getattr(step, "_is_cross_fitted", False) for step in walk_steps(fitted)):
-                return None  # `transform` would leak the targets of the training rows.
-            X = fitted.transform(X)
-        (X,) = stack.enter_context(cache_data(X))
+            pipeline = clone(Pipeline(steps))
+            fitted_on = pipeline.fit_transform(features[0], _select_target(first.y, train))
+            features = [fitted_on, *map(pipeline.transform, features[1:])]
+        X = _Features(*stack.enter_context(cache_data(*features)))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None
-    overrides |= {"train": train, "test": test}
+    fit_params = {name.removeprefix(prefix): value for name, value in fit_params.items()}
+    n_rows = num_samples(first.X)
     return [
-        _Fit(clone(last), X, y, fit.options | overrides | {"parameters": fit.split_parameters()[0]})
+        _LastStepFit(
+            estimator=clone(last),
+            X=X,
+            y=first.y,
+            options=fit.options
+            | {"fit_params": fit_params, "parameters": fit.split_parameters()[0]},
+            n_rows=n_rows,
+        )
         for fit in fits
     ]
+
+
+def _select_target(y: Any, rows: NDArray[np.intp]) -> Any:
+    return None if y is None else safe_indexing(y, rows)
+
+
+def _join_features(fits: Mapping[_Batch, _LastStepFit]) -> dict[_Batch, _Fit]:
+    """Restate the linear fits on one matrix for a joint fit: training rows, then test rows."""
+    linear = {job: fit for job, fit in fits.items() if fit.is_linear}
+    first = next(iter(linear.values()), None)
+    if first is None or first.options["return_train_score"]:
+        return {}
+    train, test = first.split
+    rows = np.concatenate([train, test])
+    # `_fit_together` tells by identity whether the fit and the scorer have the same weights.
+    metadata = {option: first.options[option] or {} for option in ("fit_params", "score_params")}
+    distinct = {str(id(value)): value for each in metadata.values() for value in each.values()}
+    try:
+        X = _stack_features([first.X.train, first.X.test])
+        y, *values = to_memory(first.y, *distinct.values())
+        y = _select_target(y, rows)
+        selected = index_metadata(
+            range(first.n_rows), dict(zip(distinct, values, strict=True)), rows
+        )
+    except (ValueError, TypeError, DaskDMLError):
+        return {}  # Separate fits report the error.
+    overrides: dict[str, Any] = {
+        option: {name: selected[str(id(value))] for name, value in params.items()}
+        for option, params in metadata.items()
+    }
+    overrides |= {"train": np.arange(len(train)), "test": np.arange(len(train), len(rows))}
+    return {job: _Fit(fit.estimator, X, y, fit.options | overrides) for job, fit in linear.items()}
+
+
+def _stack_features(parts: Sequence[Any]) -> Any:
+    opened = [*map(open_rows, parts)]
+    if isinstance(first := opened[0].X, DatasetRows):  # It may have a target and weights.
+        return select_rows(first.dataset, np.concatenate([each.X.rows for each in opened]))
+    blocks = [each.features() for each in opened]
+    return da.concatenate(with_known_chunks(*blocks)) if opened[0].is_lazy else stack_rows(blocks)
 
 
 def _is_row_wise(step: Any) -> bool:

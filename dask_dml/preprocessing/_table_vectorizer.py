@@ -415,12 +415,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return has_text_columns(source)
 
     @property
-    def _is_cross_fitted(self) -> bool:
-        """Whether `fit_transform` has given other features than `transform` would."""
-        encoders = self._encoder.encoders if self.__sklearn_is_fitted__() else ()
-        return any(each.kind == "target mean" for each in encoders)
-
-    @property
     def _summary_options(self) -> SummaryOptions:
         return SummaryOptions(
             min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
