@@ -211,12 +211,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return table
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
-        branches, y = self._open_branches(table), self._get_target(table, y)
+        branches = self._open_branches(table)
+        target = self._get_target(table, y)
+        # Later steps may use y even if the shared pass does not.
+        y = y if target is None else target
         summary = table.surrogate if isinstance(table.surrogate, _Summary) else None
         if summary is None and (summarise := _shared_summariser(branches)):
             with track_call(self) as call:
                 call.begin("learning the columns")
-                summary = sum_partitions(summarise, branches[0].shared, y)
+                summary = sum_partitions(summarise, branches[0].shared, target)
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)
         summaries = {} if summary is None else summary.branches
@@ -486,7 +489,8 @@ def _needs_target(transformer: Any) -> bool:
 
 
 def _uses_target(transformer: Any, source: pd.DataFrame) -> bool:
-    optional = (step for step in flatten_pipeline(transformer) if hasattr(step, "_uses_target"))
+    """Whether the pass over ``source`` that fits a branch's first step should read the target."""
+    optional = (step for step in flatten_pipeline(transformer)[:1] if hasattr(step, "_uses_target"))
     return _needs_target(transformer) or any(step._uses_target(source) for step in optional)
 
 
@@ -498,6 +502,9 @@ def _foreign_steps(transformer: Any) -> Iterator[Any]:
                 yield from _foreign_steps(each)
         elif not any(base.__module__.startswith("dask_dml.") for base in type(step).__mro__):
             yield step
+        elif hasattr(step, "estimator") and hasattr(step, "fit_transform"):
+            # A wrapper cannot make another library's cross fitting lazy.
+            yield from _foreign_steps(step.estimator)
 
 
 def _have_codes(Xs: Any) -> bool:

@@ -23,6 +23,7 @@ from sklearn.exceptions import NotFittedError
 from sklearn.metrics import check_scoring
 from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import Pipeline, make_pipeline
+from sklearn.preprocessing import TargetEncoder
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted
@@ -60,6 +61,7 @@ from dask_dml._engine.query import Block
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
+from dask_dml.preprocessing import TableVectorizer
 
 __all__ = ["Incremental", "ParallelPostFit"]
 
@@ -73,6 +75,14 @@ def _by_blocks(name: str, result: str) -> Any:
     method.__name__, method.__qualname__ = name, f"ParallelPostFit.{name}"
     method.__doc__ = f"Return {result}, computed block by block and lazily if X is lazy."
     return available_if(lambda self: hasattr(self._model, name))(method)
+
+
+def _may_cross_fit(wrapper: ParallelPostFit) -> bool:
+    """Whether a wrapped transformer's `transform` may reveal the targets of its training rows."""
+    if isinstance(wrapper, Incremental) or not hasattr(wrapper.estimator, "fit_transform"):
+        return False
+    nested = wrapper.get_params(deep=True).values()
+    return any(isinstance(each, TableVectorizer | TargetEncoder) for each in nested)
 
 
 @with_parameters
@@ -127,13 +137,37 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         **options
             Further arguments for the estimator's `fit`.
         """
-        rows, names = _open_rows(X, y), _dataset_names(X)
+        self._fit_in_memory(self.estimator.fit, X, y, options)
+        return self
+
+    @available_if(_may_cross_fit)
+    @supervised
+    def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
+        """Fit a transformer that encodes by target means, and return its cross-fitted features.
+
+        Lazy data stays lazy if the transformer accepts it, and is otherwise loaded into memory.
+
+        Parameters
+        ----------
+        X, y, **options : see `fit`
+        """
+        if not takes_lazy_data(self.estimator):
+            return self._fit_in_memory(self.estimator.fit_transform, X, y, options)
+        features = self.estimator.fit_transform(X, y, **options)
+        remember_coordinates(self, read_coordinates(X))
+        return features
+
+    def _fit_in_memory(
+        self, method: Callable[..., Any], X: Any, y: Any, options: dict[str, Any]
+    ) -> Any:
+        rows = _open_rows(X, y)
+        names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
         X, y, *given = to_memory(rows.X, rows.y, *options.values())
         X = as_standard(X, names)
-        self.estimator.fit(X, y, **dict(zip(options, given, strict=True)))
+        result = method(X, y, **dict(zip(options, given, strict=True)))
         remember_coordinates(self, rows.coordinates)
-        return self
+        return result
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:

@@ -16,6 +16,7 @@ from unittest.mock import patch
 import dask.dataframe as dd
 import numpy as np
 import psutil
+from sklearn.base import clone
 from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from sklearn.pipeline import Pipeline, make_pipeline
 
@@ -87,7 +88,7 @@ def run(
         pipeline, seconds = _fit(client, X, y, kill)
         log("predicting on the test set")
         scored = score_rows(pipeline, test_X, test_y)
-        features = np.asarray(pipeline[0].transform(compute(X)[0]), np.float64)
+        features = np.asarray(clone(pipeline[0]).fit_transform(X, y), np.float64)
         labels = compute(y)[0].to_numpy()
     log("fitting scikit-learn on the same data, in this process")
     started = time.perf_counter()

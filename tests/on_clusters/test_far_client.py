@@ -109,3 +109,16 @@ def test_if_the_link_stays_down_the_error_says_how_to_fetch_the_model(far, data,
     far.restore()
     with Client(far.address):
         assert dml.attach(str(raised.value).split("'")[1]).result().gap_ < 1e-8
+
+
+def test_target_means_are_cross_fitted_near_the_workers(laptop):
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"user": [f"u{each}" for each in rng.integers(1500, size=6000)]})
+    table["y"] = rng.normal(size=len(table))
+    rows = dd.from_pandas(table, npartitions=3)
+    features = TableVectorizer(for_trees=True).fit_transform(rows[["user"]], rows["y"]).compute()
+    assert abs(features["user.target_mean"].corr(table["y"])) < 0.06
+    model = dml.submit(
+        make_pipeline(TableVectorizer(), Ridge()), rows[["user"]], rows["y"]
+    ).result()
+    assert np.std(model.predict(table[["user"]])) < 0.1
