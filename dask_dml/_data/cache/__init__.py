@@ -1,0 +1,1 @@
+"""The disk cache, for the blocks of a fit that do not fit in memory."""

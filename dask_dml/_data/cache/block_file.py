@@ -1,0 +1,166 @@
+"""The file format of a cached chunk: a JSON header and raw arrays, each followed by its CRC-32C.
+
+Arrays keep their dtype and their memory order, on which the last digits of a sum can depend. Files
+are read instead of memory-mapped, because truncating a mapped file would kill the process.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Callable, Sequence
+from io import BufferedIOBase
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import google_crc32c
+import numpy as np
+import scipy.sparse
+from numpy.typing import NDArray
+
+from dask_dml._matrix.buffer_pool import BufferPool
+from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._matrix.operations import ColumnBlocks, is_csr
+from dask_dml._utils.serialization import LENGTH, Encoded, decode, encode
+
+_CHECKSUM = struct.Struct("<I")
+# Arrays are read in pieces that are still in the CPU cache when their checksum is computed.
+_PIECE_BYTES = 2**19
+# The kinds of dtype whose arrays contain no pointers.
+_PLAIN_KINDS = "biufcmMSU"
+_CSR_TYPES = {"csr_array": scipy.sparse.csr_array, "csr_matrix": scipy.sparse.csr_matrix}
+
+
+class DamagedFileError(OSError):
+    """A cache file is truncated, or does not match its checksums."""
+
+
+class PackedChunk(NamedTuple):
+    """The content of a file."""
+
+    header: bytes
+    arrays: list[NDArray[Any]]
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the file."""
+        sizes = [len(self.header), *(array.nbytes for array in self.arrays)]
+        return LENGTH.size + sum(sizes) + _CHECKSUM.size * len(sizes)
+
+    def write(self, file: BufferedIOBase, name: str) -> None:
+        """Write the content, which is valid only in a file called ``name``."""
+        file.write(LENGTH.pack(len(self.header)))
+        checksum = google_crc32c.value(name.encode())
+        for array in (np.frombuffer(self.header, np.uint8), *self.arrays):
+            content = _as_bytes(np.ascontiguousarray(array))
+            checksum = google_crc32c.extend(checksum, content)
+            file.write(content.data)
+            file.write(_CHECKSUM.pack(checksum))
+
+
+def pack_chunk(values: Sequence[object]) -> PackedChunk:
+    """Prepare X and its columns, such as y, for writing. Raises TypeError if that needs pickle."""
+    arrays: list[NDArray[Any]] = []
+    header = json.dumps([_describe(value, arrays) for value in values])
+    return PackedChunk(header.encode(), arrays)
+
+
+def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
+    """Return the description from which `_Reader` rebuilds a value, and collect its arrays."""
+
+    def describe_all(*parts: object) -> list[object]:
+        return [_describe(part, arrays) for part in parts]
+
+    if value is None:
+        return ["none"]
+    if isinstance(value, ColumnBlocks):
+        return ["columns", describe_all(*value.blocks)]
+    if isinstance(value, CategoricalBlock):
+        return ["categorical", *describe_all(value.numbers, value.codes), [*map(int, value.sizes)]]
+    if isinstance(value, CodedMatrix) and "block" in vars(value):
+        return ["coded", _describe(value.block, arrays)]
+    if is_csr(value):
+        kind = "csr_array" if isinstance(value, scipy.sparse.csr_array) else "csr_matrix"
+        parts = describe_all(value.data, value.indices, value.indptr)
+        return ["csr", kind, [*map(int, value.shape)], parts]
+    if type(value) not in (np.ndarray, np.memmap):
+        raise TypeError(f"a block of type {type(value).__name__} cannot be stored without pickle")
+    if value.dtype.kind not in _PLAIN_KINDS:
+        labels, codes = _factorise(value)
+        return ["labels", encode(labels, lambda _: None).data, _describe(codes, arrays)]
+    is_column_major = value.ndim > 1 and abs(value.strides[0]) < abs(value.strides[-1])
+    if is_column_major:
+        return ["transposed", _describe(value.T, arrays)]
+    arrays.append(value)
+    return ["array", value.shape, value.dtype.str]
+
+
+def _factorise(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
+    """Return the distinct labels and their codes. Unlike pandas, this tells 1 from True and 1.0."""
+    known: dict[tuple[type, object], int] = {}
+    codes = [known.setdefault((type(label), label), len(known)) for label in values.flat]
+    labels = np.fromiter((label for _, label in known), object).astype(values.dtype)
+    return labels, np.array(codes, np.int32).reshape(values.shape)
+
+
+def read_chunk(path: Path, pool: BufferPool) -> list[Any]:
+    """Return the values in a file. Raises OSError if it is missing or damaged."""
+    with path.open("rb") as file:
+        header_bytes = int.from_bytes(file.read(LENGTH.size), "little")
+        if header_bytes > path.stat().st_size:
+            raise DamagedFileError(f"{path} is shorter than its header")
+        reader = _Reader(file, path)
+        X, *columns = json.loads(reader.read_array((header_bytes,), "u1").tobytes())
+        reader.allocate = pool.empty
+        features = reader.rebuild(X)
+        # A target may be kept for the whole fit, and must not hold on to one of the large buffers.
+        reader.allocate = np.empty
+        return [features, *map(reader.rebuild, columns)]
+
+
+class _Reader:
+    """Reads the arrays of a file in order, and verifies each before it is used."""
+
+    def __init__(self, file: BufferedIOBase, path: Path) -> None:
+        self.allocate: Callable[[tuple[int, ...], str], NDArray[Any]] = np.empty
+        self._file = file
+        self._path = path
+        self._checksum = google_crc32c.value(path.name.encode())
+
+    def read_array(self, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
+        array = self.allocate(shape, dtype)
+        content = _as_bytes(array)
+        for start in range(0, len(content), _PIECE_BYTES):
+            piece = content[start : start + _PIECE_BYTES]
+            self._file.readinto(piece.data)
+            self._checksum = google_crc32c.extend(self._checksum, piece)
+        if self._file.read(_CHECKSUM.size) != _CHECKSUM.pack(self._checksum):
+            raise DamagedFileError(f"{self._path} does not match its checksum")
+        return array
+
+    def rebuild(self, description: list[Any]) -> Any:
+        match description:
+            case ["none"]:
+                return None
+            case ["array", shape, dtype]:
+                return self.read_array(tuple(shape), dtype)
+            case ["transposed", array]:
+                return self.rebuild(array).T
+            case ["labels", labels, codes]:
+                return decode(Encoded(labels, {}))[self.rebuild(codes)]
+            case ["columns", blocks]:
+                return ColumnBlocks(tuple(map(self.rebuild, blocks)))
+            case ["categorical", numbers, codes, sizes]:
+                return CategoricalBlock(self.rebuild(numbers), self.rebuild(codes), tuple(sizes))
+            case ["coded", block]:
+                return CodedMatrix(self.rebuild(block))
+            case ["csr", kind, shape, parts]:
+                # SciPy's constructor could copy the arrays or change the dtype of the indices.
+                matrix = _CSR_TYPES[kind](tuple(shape))
+                matrix.data, matrix.indices, matrix.indptr = map(self.rebuild, parts)
+                return matrix
+        raise DamagedFileError(f"{self._path} has an unknown kind of value: {description}")
+
+
+def _as_bytes(array: NDArray[Any]) -> NDArray[np.uint8]:
+    return array.reshape(-1).view(np.uint8)

@@ -1,0 +1,230 @@
+"""The chunks that one process caches for one fit, in a private folder on its local disk.
+
+Nothing here is needed for a correct result. A chunk that cannot be written is left out, and one
+that cannot be read counts as missing, so that the caller reads it from the source.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import socket
+import tempfile
+import threading
+import weakref
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+from uuid import uuid4
+
+import psutil
+from dask.sizeof import sizeof
+from dask.utils import parse_bytes
+
+from dask_dml._data.cache.block_file import PackedChunk, pack_chunk, read_chunk
+from dask_dml._matrix.buffer_pool import BufferPool
+from dask_dml._matrix.operations import is_csr, matrix_nbytes
+from dask_dml._utils.config import read_setting
+from dask_dml._utils.paths import is_url
+
+logger = logging.getLogger(__name__)
+
+_AUTO = "auto"
+
+
+class CacheSettings(NamedTuple):
+    """The settings of one fit's cache, which are the same in all of its processes."""
+
+    token: str  # identifies the fit
+    directory: str | None  # None for the worker's local directory
+    limit_bytes: int | None  # for each process; None to use no more space than is left free
+    is_shared: bool  # whether the workers of a machine may read each other's files
+
+    @classmethod
+    def from_config(cls, is_shared: bool) -> Self:
+        """Read ``dml.cache`` from Dask's configuration, for a new fit."""
+        return cls(
+            token=uuid4().hex[:12],
+            directory=read_setting("dml.cache.directory", _AUTO, _parse_directory),
+            limit_bytes=read_setting("dml.cache.limit", _AUTO, _parse_limit),
+            is_shared=is_shared,
+        )
+
+
+def _parse_directory(value: str) -> str | None:
+    if is_url(os.fspath(value)):
+        raise ValueError("expected a folder on a local disk")
+    return None if value == _AUTO else os.fspath(value)
+
+
+def _parse_limit(value: str) -> int | None:
+    if value == _AUTO:
+        return None
+    if (limit_bytes := parse_bytes(value)) < 0:
+        raise ValueError("expected a size that is not negative")
+    return limit_bytes
+
+
+class BlockStore:
+    """A process's part of the cache. It is thread-safe, and creates no folder until it writes.
+
+    - ``parent``: the folder in which the store creates its own.
+    - ``neighbours``: a glob pattern, relative to ``parent``, for the parents of the other stores on
+      this machine.
+    - ``memory_bytes``: how much `hold` may keep in memory.
+
+    ``problem`` says why a chunk could not be stored, and is empty if all were. ``states`` has the
+    values of stateful steps by block; see `Step.is_stateful`.
+    """
+
+    def __init__(
+        self, settings: CacheSettings, parent: Path, neighbours: str = ".", memory_bytes: int = 0
+    ) -> None:
+        self.problem = ""
+        self.states: dict[int, dict[int, Any]] = {}
+        self._settings = settings
+        self._parent = parent
+        prefix = f"dml-blocks-{zlib.crc32(socket.gethostname().encode()):x}"
+        self._pattern = f"{neighbours}/{prefix}"
+        self._folder = parent / f"{prefix}-{settings.token}-{uuid4().hex[:8]}-{os.getpid()}"
+        self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, True)
+        self._file_bytes: dict[str, int] = {}
+        self._held: dict[str, Sequence[Any]] = {}
+        self._spare_memory_bytes = memory_bytes
+        self._pool = BufferPool()
+        self._lock = threading.Lock()
+        self._is_disk_failing = False
+        self._is_closed = False
+
+    def read(self, name: str) -> Sequence[Any] | None:
+        """Return a chunk, or None if there is no intact copy of it."""
+        if (values := self._read_file(self._folder / name)) is not None:
+            return values
+        self._discard(name)
+        others = self._list_folders(self._settings.token) if self._settings.is_shared else []
+        return next(filter(None, (self._read_file(folder / name) for folder in others)), None)
+
+    def write(self, name: str, values: Sequence[object]) -> None:
+        """Store a chunk on disk, or set ``problem``."""
+        if self._is_disk_failing or self._settings.limit_bytes == 0:
+            return
+        try:
+            chunk = pack_chunk(values)
+            if self._reserve(name, chunk.nbytes):
+                self._write_file(name, chunk)
+        except FileNotFoundError:
+            self._discard(name)  # The folder was deleted just now. The next write creates it again.
+        except (OSError, TypeError) as error:
+            self._discard(name)
+            self._is_disk_failing = True
+            self.problem = f"writing to {self._parent} failed: {error}"
+
+    def hold(self, name: str, values: Sequence[object]) -> None:
+        """Keep a chunk until `take` is called: in memory if there is room, and else on disk."""
+        nbytes = sum(matrix_nbytes(value) if is_csr(value) else sizeof(value) for value in values)
+        with self._lock:
+            if nbytes < self._spare_memory_bytes:
+                self._spare_memory_bytes -= nbytes
+                self._held[name] = values
+                return
+        self.write(name, values)
+
+    def take(self, name: str) -> Sequence[Any] | None:
+        """Like `read`, for a chunk that was passed to `hold`, whose space is then freed."""
+        values = self._held.pop(name, None) or self.read(name)
+        self._discard(name)
+        return values
+
+    def close(self) -> None:
+        """Remove everything. Threads that are still running can store nothing more."""
+        with self._lock:
+            self._is_closed = True
+        self.states.clear()
+        self._held.clear()
+        self._pool = BufferPool()
+        self._remove_folder()
+        self._remove_abandoned()
+
+    def _read_file(self, path: Path) -> Sequence[Any] | None:
+        try:
+            return read_chunk(path, self._pool)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            logger.info("a cached block is read from its source again: %s", error)
+            return None
+
+    def _reserve(self, name: str, nbytes: int) -> bool:
+        """Create the folder and count a new file. Returns whether the file should be written."""
+        with self._lock:
+            if self._is_closed or name in self._file_bytes:
+                return False
+            if not self._folder.is_dir():
+                self._create_folder()
+            limit_bytes = self._settings.limit_bytes
+            reason = f"the cache has reached its limit of {limit_bytes or 0:,} bytes"
+            if limit_bytes is None:
+                limit_bytes = shutil.disk_usage(self._folder).free - nbytes
+                reason = f"the disk of {self._parent} is too full"
+            if sum(self._file_bytes.values()) + nbytes > limit_bytes:
+                self.problem = reason
+                return False
+            self._file_bytes[name] = nbytes
+            return True
+
+    def _create_folder(self) -> None:
+        self._remove_abandoned()
+        try:
+            self._folder.mkdir(mode=0o700, parents=True)
+        except FileNotFoundError as error:  # Unlike that of a deleted folder, this error will last.
+            raise OSError(str(error)) from error
+
+    def _write_file(self, name: str, chunk: PackedChunk) -> None:
+        with self._lock:  # A file that appeared during `close` would keep the folder alive.
+            if self._is_closed:
+                return
+            descriptor, unfinished = tempfile.mkstemp(dir=self._folder)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                chunk.write(file, name)
+            with self._lock:
+                if not self._is_closed:
+                    Path(unfinished).replace(self._folder / name)
+                    self._file_bytes[name] = chunk.nbytes  # A reader may have discarded it.
+        finally:
+            Path(unfinished).unlink(missing_ok=True)
+
+    def _discard(self, name: str) -> None:
+        with self._lock, suppress(OSError):
+            if self._file_bytes.pop(name, None) is not None:
+                (self._folder / name).unlink()
+                self._is_disk_failing = False  # There may be room now.
+
+    def _list_folders(self, token: str) -> list[Path]:
+        """Return the folders of this user's stores on this machine, for a fit or for "*"."""
+        with suppress(OSError):
+            return [*filter(_is_of_this_user, self._parent.glob(f"{self._pattern}-{token}-*"))]
+        return []
+
+    def _remove_abandoned(self) -> None:
+        """Remove the folders of processes that were killed."""
+        for folder in self._list_folders("*"):
+            pid = folder.name.rpartition("-")[2]
+            if pid.isdecimal() and not _is_running(int(pid)):
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _is_of_this_user(folder: Path) -> bool:
+    with suppress(OSError):
+        return not hasattr(os, "geteuid") or folder.lstat().st_uid == os.geteuid()
+    return False
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.Error as error:
+        return not isinstance(error, psutil.NoSuchProcess)
