@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import dask.array as da
 import numpy as np
@@ -26,6 +26,10 @@ from dask_dml._data.dtypes import check_numeric, float_type, frame_block, is_spa
 from dask_dml._matrix.categorical import CodedMatrix
 from dask_dml._matrix.operations import as_dense, empty_csr, is_csr
 from dask_dml.errors import DataError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+    import pandas as pd
 
 # Estimated bytes per string in a DataFrame, including overhead.
 _TEXT_BYTES = 50
@@ -169,8 +173,23 @@ class FrameEncoding:
     @property
     def raw_row_nbytes(self) -> int:
         """Estimated size in bytes of one row of the frame before encoding."""
-        dtypes = self.frame._meta.dtypes
-        return sum(_TEXT_BYTES if dtype.kind in "OUT" else dtype.itemsize for dtype in dtypes)
+        return _estimate_row_bytes(self.frame._meta)
+
+
+def _estimate_row_bytes(meta: pd.DataFrame) -> int:
+    # Some of pandas' dtypes, such as the sparse ones, have no item size.
+    return sum(
+        _TEXT_BYTES if dtype.kind in "OUT" else getattr(dtype, "itemsize", 0)
+        for dtype in meta.dtypes
+    )
+
+
+def estimate_read_bytes(frame: dd.DataFrame, n_rows: int) -> int:
+    """Estimate the size of the table that is read in order to compute a partition of a frame."""
+    from dask_dml._compat.dask import source_metas
+
+    tables = [meta for meta in source_metas(frame.simplify()) if hasattr(meta, "columns")]
+    return n_rows * max(map(_estimate_row_bytes, tables), default=0)
 
 
 def unchanged(part: Any) -> Any:

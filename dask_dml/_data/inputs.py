@@ -34,7 +34,7 @@ from dask_dml._data.dask_arrays import (
     ravel_column,
     refuse_extra_dimensions,
 )
-from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._data.dask_frames import EncodedRows, estimate_read_bytes, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
 from dask_dml._data.indexing import register_accessors
 from dask_dml._data.parties.access import access_error
@@ -320,6 +320,10 @@ class Rows:
                 source,
                 known_nbytes=nbytes if encoding.meta is None else None,
                 read_nbytes=raw_row_nbytes * max(row_chunks),
+            )
+        if is_dask_frame(X):
+            return replace(
+                source, read_nbytes=estimate_read_bytes(X, max(source.parts[0].chunks[0]))
             )
         if isinstance(dataset, OwnedDataset):
             return replace(
