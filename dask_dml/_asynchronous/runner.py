@@ -39,6 +39,7 @@ from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import Handler, Message, Transport, decode, encode
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
 from dask_dml._engine.blas import single_threaded_blas
+from dask_dml._engine.block_stream import index_blocks
 from dask_dml._engine.query import Block, Query, ShardResult, Stopwatch
 from dask_dml.errors import StaleRunError, TransportError
 
@@ -339,7 +340,7 @@ class TrainingQuery(Query[PeerResult]):
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[PeerResult]:
         """Train on ``blocks`` as one of the peers, and return the result of the training."""
-        own = {block.number: block for block in blocks}
+        own = index_blocks(blocks)
         process = PeerRunner(own, self.network, worker)
         # A step that is too large may overflow before it is rolled back, which is harmless.
         with single_threaded_blas(), np.errstate(over="ignore", invalid="ignore"):

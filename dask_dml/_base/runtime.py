@@ -15,6 +15,7 @@ from dask_dml._asynchronous.topology import TrainingPlan, check_groups
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.base_dataset import Parties
 from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.parties.results import Placement
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.local_executor import LocalExecutor
@@ -166,12 +167,21 @@ class Runtime:
         # A client cannot be pickled, and a fitted model must be able to outlive its cluster.
         return vars(self) | ({"client": None} if isinstance(self.client, Client) else {})
 
+    def _create_cache(self, source: Source) -> FitCache:
+        """Return the disk cache for a fit on ``source``, which the caller has to close."""
+        return FitCache(_cluster(self._client()), is_shared=not source.columns.is_owned)
+
     def executor(
-        self, source: Source, run_id: str, expected_rounds: int = USUAL_ROUNDS
+        self,
+        source: Source,
+        run_id: str,
+        expected_rounds: int = USUAL_ROUNDS,
+        cache: FitCache | None = None,
     ) -> Executor:
         """Create the executor that runs a fit on ``source``, in this process or on the cluster.
 
-        ``expected_rounds`` is an estimate of how many rounds the fit will take.
+        ``expected_rounds`` is an estimate of how many rounds the fit will take. Blocks that do not
+        fit in memory go to ``cache``, if there is one.
         """
         client = self._client()
         is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
@@ -185,14 +195,14 @@ class Runtime:
             require_synchronous(cluster)
             check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
         if client is None or client == "local":
-            return LocalExecutor(source)
+            return LocalExecutor(source, cache=cache)
         # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
         lazy = source.arrays if isinstance(source, DaskSource) and not is_on_cluster else ()
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.executor import ClusterExecutor
 
         with dask.annotate(**annotations_of(lazy)):
-            return ClusterExecutor(client, source, run_id, self.faults, expected_rounds)
+            return ClusterExecutor(client, source, run_id, self.faults, expected_rounds, cache)
 
     def arrange_columns(
         self, source: Source, needs_rows: str, stays_for: str

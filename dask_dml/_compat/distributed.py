@@ -381,6 +381,12 @@ def task_pool(worker: Worker) -> tuple[Executor, int]:
     return worker.executors["default"], worker.state.nthreads
 
 
+def get_pause_bytes(worker: Worker) -> float:
+    """Return the memory of a worker's process at which Dask pauses it, or inf if it never does."""
+    manager = worker.memory_manager
+    return (manager.memory_limit or 0) * manager.memory_pause_fraction or float("inf")
+
+
 def warn_clients(worker: Worker, message: str) -> None:
     """Issue a UserWarning in every client. `distributed.warn` would also warn on the worker."""
     worker.log_event("warn", {"message": dumps(message), "category": dumps(UserWarning)})

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import accumulate, chain, pairwise
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -28,6 +28,7 @@ import scipy.sparse
 from dask.core import get_dependencies
 from dask.delayed import Delayed, delayed
 from dask.optimization import cull
+from dask.task_spec import DataNode
 from numpy.typing import NDArray
 
 from dask_dml._data.chunking import MIN_PARTS, choose_grid, split_rows
@@ -117,6 +118,11 @@ class PartLoader:
         return slice_block(self.whole(), self.chunk_slice.rows)
 
 
+def slice_loader(whole: BlockLoader, chunk_slice: ChunkSlice) -> BlockLoader:
+    """Return the loader of a block, given that of its chunk."""
+    return whole if chunk_slice.rows == WHOLE else PartLoader(whole, chunk_slice)
+
+
 def shares_chunk(block: object, other: object) -> bool:
     """Whether two loaders read from the same dask chunk, so that one read can serve both."""
     return (
@@ -186,6 +192,8 @@ class Source(Protocol):
     - ``column_block_nbytes``: the same sizes, broken down by column chunk in row-major order.
     - ``read_nbytes``: the size in bytes of the largest DataFrame partition before it is encoded
       as features, or 0 if the blocks need no encoding.
+    - ``state_row_bytes``: the part of a row's size that is training state, which stays in memory
+      even if the block is streamed; see `Step.is_stateful`.
     """
 
     @property
@@ -200,6 +208,8 @@ class Source(Protocol):
     def column_block_nbytes(self) -> tuple[float, ...]: ...
     @property
     def read_nbytes(self) -> float: ...
+    @property
+    def state_row_bytes(self) -> int: ...
 
     def loaders(self) -> list[BlockLoader]:
         """Return one loader for each block."""
@@ -211,6 +221,7 @@ class WholeRows:
     feature_names: tuple[str, ...]
     block_nbytes: Any
     read_nbytes = 0.0
+    state_row_bytes = 0
 
     @property
     def columns(self) -> ColumnLayout:
@@ -251,13 +262,27 @@ class GraphLoader:
 
     graph: Mapping[Any, Any]
     keys: tuple[Any, ...]
+    # The keys that the graph uses but does not compute, and their values or a future of them.
+    input_keys: tuple[Any, ...] = ()
+    inputs: Any = ()
 
     def culled(self) -> GraphLoader:
         """Return a loader with only the tasks that its keys need."""
         return GraphLoader(dict(cull(self.graph, [*self.keys])[0]), self.keys)
 
+    def without(self, shared: GraphLoader) -> GraphLoader:
+        """Return a loader that needs the result of ``shared.compute()`` as its ``inputs``."""
+        own = {key: task for key, task in self.graph.items() if key not in shared.graph}
+        return GraphLoader(own, self.keys, shared.keys)
+
+    def compute(self) -> Sequence[Any]:
+        """Return the values of the keys."""
+        pairs = zip(self.input_keys, self.inputs, strict=True)
+        inputs = {key: DataNode(key, value) for key, value in pairs}
+        return tuple(dask.get({**self.graph, **inputs}, [*self.keys]))
+
     def __call__(self) -> RawBlock:
-        return make_raw_block(dask.get(self.graph, [*self.keys]))
+        return make_raw_block(self.compute())
 
 
 def fetch_block(parts: Sequence[Delayed]) -> RawBlock:
@@ -289,7 +314,7 @@ class DaskSource:
     - ``parties``: the party that owns each column chunk; may be empty.
     - ``target_part``: the index of the column chunk that holds y and the weights.
     - ``chunk_parties``: the party that owns each row chunk; may be empty.
-    - ``read_nbytes``: see `Source`.
+    - ``read_nbytes``, ``state_row_bytes``: see `Source`.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
     """
@@ -305,6 +330,7 @@ class DaskSource:
     read_nbytes: float = 0.0
     min_parts: int = MIN_PARTS
     offset: da.Array | None = None
+    state_row_bytes: int = 0
 
     @cached_property
     def columns(self) -> ColumnLayout:
@@ -364,6 +390,10 @@ class DaskSource:
         by_part = [np.outer(*part.chunks) * _estimate_value_nbytes(part) for part in self.parts]
         return tuple(np.hstack(by_part).ravel().tolist())
 
+    def with_known_nbytes(self) -> DaskSource:
+        """Return a source that keeps its sizes if its arrays are replaced by equal ones."""
+        return replace(self, known_nbytes=self._chunk_nbytes)
+
     @property
     def arrays(self) -> tuple[da.Array, ...]:
         """All dask arrays: those that make up X, then y, then the weights if there are any."""
@@ -401,18 +431,17 @@ class DaskSource:
                 )
                 for block in range(len(self._rows))
             ]
-        return [
-            whole[chunk_slice.chunk]
-            if chunk_slice.rows == WHOLE
-            else PartLoader(whole[chunk_slice.chunk], chunk_slice)
-            for chunk_slice in self.chunk_slices
-        ]
+        return [slice_loader(whole[cut.chunk], cut) for cut in self.chunk_slices]
 
     def chunk_loaders(self) -> list[BlockLoader]:
         """Return one loader for each chunk, with only the tasks that the chunk needs."""
-        chunks = self.chunks()
         if self.is_on_cluster:
-            return [partial(fetch_block, chunk) for chunk in chunks]
+            return [partial(fetch_block, chunk) for chunk in self.chunks()]
+        return [*self.graph_loaders()]
+
+    def graph_loaders(self) -> list[GraphLoader]:
+        """Return the `chunk_loaders` of a source that is not on a cluster."""
+        chunks = self.chunks()
         graph = merge_graphs(chunks)
         return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
 

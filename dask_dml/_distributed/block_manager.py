@@ -1,7 +1,7 @@
 """Loading, moving and recomputing the blocks of a fit on the workers of a cluster.
 
 If the blocks fit in worker memory, they stay there and are called *resident*. Otherwise as many as
-possible stay resident, and the rest are *streamed*, that is, read again in every round. When a
+possible stay resident, and the rest are *streamed*, that is, read from the disk cache. When a
 worker leaves, Dask recomputes its blocks where it can. When a worker stops responding, the fit does
 not wait for it: other workers recompute its blocks from the original files or task graphs.
 
@@ -18,6 +18,7 @@ import itertools
 import statistics
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -42,12 +43,14 @@ from dask_dml._data.block_source import (
     make_raw_block,
     merge_graphs,
     needs_scheduler,
-    read_ahead,
     slice_rows,
 )
+from dask_dml._data.cache.fit_cache import get_problem
 from dask_dml._data.parties.sealed import PartyGraph
 from dask_dml._distributed.rpc import BlockKeys
+from dask_dml._distributed.streaming import StreamContext, StreamReaders, release_read_buffers
 from dask_dml._distributed.tasks import keep_value
+from dask_dml._engine.block_stream import BlockStream
 from dask_dml._engine.query import (
     Node,
     Query,
@@ -55,7 +58,6 @@ from dask_dml._engine.query import (
     StaleBlockError,
     Step,
     cut_block,
-    open_block,
 )
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._supervision.client import wait_for_futures
@@ -88,6 +90,7 @@ class TaskRecord(NamedTuple):
     column_blocks: tuple[int, ...]
     busy_s: float
     blas: str
+    cache_problem: str = ""  # see `BlockStore.problem`
 
 
 class _BlockData(NamedTuple):
@@ -143,12 +146,13 @@ class BlockManager:
         # For each column block, a function that reads it again in every round if it does not fit in
         # memory. The list is empty if all blocks fit.
         self._readers: list[BlockLoader] = []
+        self._stream: StreamReaders | None = None
         self._cuts = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         if isinstance(source, DaskSource):
             self._cuts = source.chunk_slices
             if not executor.is_resident:
-                load = source.chunk_loaders if self.has_column_parts else source.loaders
-                self._readers = load()
+                self._stream = StreamReaders(source, executor.cache)
+                self._readers = [*map(self._stream.get_standalone, range(len(self._cuts)))]
         # Whether the data is too large for memory and is not partitioned vertically, so that some
         # blocks are read again in every round, with all their columns.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
@@ -313,7 +317,11 @@ class BlockManager:
         memory_bytes = self._executor.memory_for_blocks(max(largest, source.read_nbytes))
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
         self._n_ahead = READ_AHEAD if min(memory_bytes.values(), default=0.0) > 0.0 else 0
-        resident = choose_resident(nbytes, self.placed, memory_bytes, together)
+        room_bytes = dict(memory_bytes)
+        for block, n_rows in enumerate(source.row_chunks):
+            if (worker := self.placed[self._get_target_column_block(block)]) in room_bytes:
+                room_bytes[worker] -= source.state_row_bytes * n_rows
+        resident = choose_resident(nbytes, self.placed, room_bytes, together)
         return set(range(len(nbytes))) - resident
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
@@ -415,7 +423,8 @@ class BlockManager:
         """Reassign column blocks to workers, and return how many were moved or recomputed."""
         if self._streams_rows:
             resident = {b: (self.placed[b],) for b, held in enumerate(self._data) if held.futures}
-            self._update_placement(resident)
+            # Streamed blocks prefer their workers too, which have them on disk.
+            self._update_placement({b: (worker,) for b, worker in self.placed.items()})
             return len(
                 self._recompute_column_blocks(
                     [b for b, at in resident.items() if self.placed[b] not in at]
@@ -599,16 +608,44 @@ class BlockManager:
 
         ``payload`` is the query itself, or a future of it if many tasks share it.
         """
-        held: list[Any] = []
-        steps: list[list[Step]] = []
+        held: dict[int, Any] = {}
+        steps: dict[int, list[Step]] = {}
         for number in numbers:
-            is_streamed = not self._data[number].futures
-            held.append(
-                self._data[number].X if is_streamed else self._select_parts(number, query.reads)
-            )
-            steps.append([step.for_block(number) for step in self._steps] if is_streamed else [])
-        arguments = payload, self._n_blocks, tuple(numbers), held, steps, self._n_ahead
+            if self._data[number].futures:
+                held[number] = self._select_parts(number, query.reads)
+            else:
+                held[number] = self._choose_reader(number, may_miss=not query.is_collective)
+                steps[number] = [step.for_block(number) for step in self._steps]
+        context = self._describe_stream(self.placed[numbers[0]])
+        arguments = payload, self._n_blocks, held, steps, context
         return [submit(_evaluate_shard, *arguments, is_owned=self.has_owned_rows)]
+
+    def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
+        """Return a streamed block's loader; ``may_miss`` if its task can be repeated by itself."""
+        assert self._stream is not None
+        if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
+            return self._stream.get_cache_only(column_block)
+        # A shared result could be stuck on a silent worker, or be tied to one that dies.
+        if self._executor.monitor.unavailable or self._tasks.is_restricted:
+            return self._readers[column_block]
+        persist = partial(self._persist, name="shared", column_block=column_block)
+        return self._stream.get_complete(column_block, persist)
+
+    def _describe_stream(self, worker: str) -> StreamContext:
+        cache = self._executor.cache
+        has_states = self._streams_rows and any(step.is_stateful for step in self._steps)
+        placed = self.placed.items() if has_states else ()
+        return StreamContext(
+            n_ahead=self._n_ahead,
+            get_store=None if cache is None else cache.get_store,
+            worker=worker,
+            assigned=frozenset(block for block, at in placed if at == worker),
+        )
+
+    def prepare_retry(self, blocks: Iterable[int]) -> None:
+        """Make sure that the next task for these blocks can read them from the source."""
+        if self._stream is not None:
+            self._stream.record_retry(blocks)
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
@@ -619,7 +656,12 @@ class BlockManager:
         number of bytes transferred.
         """
         (result,) = results
-        record = TaskRecord(result.worker, tuple(numbers), result.busy_s, result.blas)
+        record = TaskRecord(
+            result.worker, tuple(numbers), result.busy_s, result.blas, result.cache_problem
+        )
+        if self._stream is not None:
+            streamed = [number for number in numbers if not self._data[number].futures]
+            self._stream.record_read(streamed, result.worker)
         return result.nodes, [record], result.nbytes
 
     def keys(self) -> Sequence[BlockKeys]:
@@ -655,27 +697,30 @@ def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
 def _evaluate_shard(
     query: Query[Any],
     n_blocks: int,
-    numbers: Sequence[int],
-    held: Sequence[Any],
-    steps: Sequence[Sequence[Step]],
-    n_ahead: int,
+    held: Mapping[int, Any],
+    steps: Mapping[int, Sequence[Step]],
+    context: StreamContext,
 ) -> ShardResult[Any] | None:
     """Evaluate a query on a shard, which is the group of blocks that one task processes.
 
-    If block ``numbers[i]`` is in memory, ``held[i]`` contains its arguments for `cut_block`.
-    Otherwise ``held[i]`` is a function that reads the block, and ``steps[i]`` is applied after
-    reading it. Up to ``n_ahead`` blocks are prefetched in the background.
-    Returns None if ``query`` is a `Query.delta` that the blocks cannot use.
+    If block b is in memory, ``held[b]`` contains its arguments for `cut_block`. Otherwise
+    ``held[b]`` is a function that reads the block, and ``steps[b]`` is applied after reading it.
+    Returns None if the task has to be repeated in full; see `StaleBlockError`.
     """
-    blocks = (
-        source if callable(source) else cut_block(number, *source)
-        for number, source in zip(numbers, held, strict=True)
-    )
-    opened = map(open_block, numbers, read_ahead(blocks, n_ahead), steps)
+    sources = {
+        number: source if callable(source) else cut_block(number, *source)
+        for number, source in held.items()
+    }
+    blocks = BlockStream(sources, steps, context.open_states(), context.n_ahead, context.has_room)
     try:
-        return query.evaluate_shard(n_blocks, opened, get_worker().address)
+        result = query.evaluate_shard(n_blocks, blocks, get_worker().address)
     except StaleBlockError:
         return None
+    if context.get_store is not None or any(map(callable, held.values())):
+        release_read_buffers()
+    if query.is_kept_on_worker:
+        return result
+    return replace(result, cache_problem=get_problem(context.get_store))
 
 
 def find_persisted_ancestor(

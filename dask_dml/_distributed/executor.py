@@ -26,6 +26,7 @@ from dask_dml._compat.distributed import (
     shorten_batch_interval,
 )
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
+from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
 from dask_dml._distributed.driver import current_driver
 from dask_dml._distributed.link import Link, measure_link
@@ -57,6 +58,7 @@ from dask_dml._engine.query import (
     count_bytes,
     list_needed_blocks,
 )
+from dask_dml._engine.residency import check_state_fits
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._supervision.monitor_client import FaultLog
@@ -102,6 +104,7 @@ class ClusterExecutor(Executor):
     - ``run_id``: an identifier for this fit, which is included in the key of every task.
     - ``policy``: how to handle workers that stop responding, die or leave.
     - ``expected_rounds``: blocks are only moved if the move pays off within this many rounds.
+    - ``cache``: keeps the blocks that do not fit in memory. Without it, they are read again.
 
     See `WorkerRegistry` for the errors raised if the cluster has no suitable workers.
     """
@@ -113,7 +116,9 @@ class ClusterExecutor(Executor):
         run_id: str | None = None,
         policy: FaultPolicy | None = None,
         expected_rounds: int = USUAL_ROUNDS,
+        cache: FitCache | None = None,
     ) -> None:
+        self.cache = cache
         self.client = client
         self.source = source
         self.run_id = run_id or new_run_id()
@@ -180,7 +185,10 @@ class ClusterExecutor(Executor):
     def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
         watch, kind, placed = Stopwatch(), query.label, dict(self.blocks.placed)
-        shards = self._cut_shards(1 if query.is_collective or query.is_bulky else MAX_SHARDS)
+        # Dask lets idle workers steal queued tasks, as it cannot see who has cached their blocks.
+        is_cached = self.cache is not None and not self.is_resident
+        is_one_per_thread = query.is_collective or query.is_bulky or is_cached
+        shards = self._cut_shards(1 if is_one_per_thread else MAX_SHARDS)
         if (needed := list_needed_blocks(query, len(self.block_nbytes))) is not None:
             shards = [(at, own) for at, blocks in shards if (own := _intersect(blocks, needed))]
         nbytes = self._result_nbytes.get(kind) or query.result_nbytes
@@ -195,6 +203,9 @@ class ClusterExecutor(Executor):
             seconds = watch.seconds
             faults = self._redistribute(seconds, kind, round_)
         self._scope.record_round(faults, round)
+        if self.cache is not None:
+            for record in round_.records:
+                self.cache.warn_once(record.cache_problem)
         if self.blocks.placed != placed:
             self._speeds.note_move()
         total = round_.total.value
@@ -312,6 +323,8 @@ class ClusterExecutor(Executor):
                     "dask_dml.write_dataset and fit on the dataset, which is read in parts, or fit "
                     "locally with Runtime(client='local')"
                 )
+            limits = self.workers.memory_limits().values()
+            check_state_fits(self.source, RESIDENT_FRACTION * sum(limits))
             return False
         return True
 

@@ -131,7 +131,9 @@ class ClusterRound(Generic[A]):
     def _recovery(self) -> RoundRecovery:
         """The record of attempts. A round that an RPC completes never needs one."""
         executor = self._executor
-        bandwidth = executor.workers.bandwidth if executor.is_resident else math.inf
+        # Another worker would have to get a block first, unless it is read from the source anyway.
+        is_held = executor.is_resident or executor.cache is not None
+        bandwidth = executor.workers.bandwidth if is_held else math.inf
         return RoundRecovery(
             executor.policy,
             executor.block_nbytes,
@@ -283,7 +285,7 @@ class ClusterRound(Generic[A]):
 
         The result is discarded if another attempt at these blocks has already finished.
         """
-        if results[0] is None:  # The blocks could not use the query's delta.
+        if results[0] is None:  # See `StaleBlockError`.
             self._release([key])
             if key in self._recovery.live:
                 self._submit(self._recovery.attempts[key], is_second_try=True)
@@ -454,6 +456,8 @@ class ClusterRound(Generic[A]):
         # A retry carries its own copy of the query, because the worker that holds the shared copy
         # may be the unresponsive one.
         is_full = bool(attempt.kind) or is_second_try
+        if is_full:
+            blocks.prepare_retry(attempt.blocks)
         payload = self._query if is_full else self._request
         if not blocks.has_column_parts:
             self.nbytes += self._query.nbytes if is_full else self._request_nbytes

@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from distributed import Future, get_worker
 
 from dask_dml._data.block_source import make_raw_block, read_ahead
+from dask_dml._data.cache.fit_cache import get_problem
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask, TaskRecord
+from dask_dml._distributed.streaming import StreamContext
 from dask_dml._engine.query import (
     Node,
     Phases,
@@ -119,9 +121,15 @@ class VerticalBlockManager(BlockManager):
                         "the values computed from a party's columns were lost with its worker"
                     )
                 phases[part] = replace(phase, **{phase.own_field: self._values[part]})
-        X = [self._data[self._columns.in_block(block)[part]].X for block, part in column_blocks]
+        X = []
+        for block, part in column_blocks:
+            number = self._columns.in_block(block)[part]
+            held = self._data[number].X
+            X.append(self._choose_reader(number, may_miss=False) if callable(held) else held)
         n_parts, parties = self._columns.n_parts, self._columns.parties
-        task = ColumnTask(tuple(column_blocks), X, phases, n_parts, self._n_blocks, self._n_ahead)
+        task = ColumnTask(
+            tuple(column_blocks), X, phases, n_parts, self._n_blocks, self._describe_stream(worker)
+        )
         is_owned = any(parties[part] for part in phases)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
 
@@ -182,12 +190,12 @@ class ColumnTask:
     # Total numbers of column parts and of blocks in the dataset.
     n_parts: int
     n_blocks: int
-    n_ahead: int  # number of column blocks to prefetch
+    context: StreamContext
 
     def read(self) -> Iterator[tuple[int, int, Any, Any]]:
         """Yield (block, part, function, values) for each column block, loading it if needed."""
         raw = (x if callable(x) else make_raw_block([x]) for x in self.X)
-        blocks: Iterator[Any] = read_ahead(raw, self.n_ahead)
+        blocks: Iterator[Any] = read_ahead(raw, self.context.n_ahead)
         for block, part in self.column_blocks:
             # Binding the values to a variable would keep them in memory during the next read.
             yield block, part, self.phases[part], next(blocks)[0]
@@ -281,7 +289,7 @@ def sum_columns(task: ColumnTask, result: PhaseResult, with_target: bool) -> Pha
         del columns  # free the memory before the next column block is read
     nodes = {part: total.nodes for part, total in totals.items()}
     numbers = tuple(block * task.n_parts + part for block, part in task.column_blocks)
-    records = [TaskRecord(address, numbers, watch.seconds, "")]
+    records = [TaskRecord(address, numbers, watch.seconds, "", get_problem(task.context.get_store))]
     moved_nbytes = 0
     if result.records[0].worker != address:
         blocks = {block for block, _ in task.column_blocks}

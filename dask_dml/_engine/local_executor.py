@@ -10,9 +10,12 @@ from contextvars import copy_context
 from functools import partial
 from itertools import chain
 from operator import call
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from dask_dml._data.block_source import Source, list_continuations, read_ahead
+from dask_dml._data.block_source import DaskSource, Source, list_continuations, read_ahead
+from dask_dml._data.cache.fit_cache import FitCache, get_problem
+from dask_dml._data.cache.loaders import cache_loaders
+from dask_dml._engine.block_stream import BlockStream
 from dask_dml._engine.query import (
     Block,
     ChainQuery,
@@ -26,9 +29,8 @@ from dask_dml._engine.query import (
     TreeSum,
     check_aggregate,
     list_needed_blocks,
-    open_block,
 )
-from dask_dml._engine.residency import choose_resident, group_reads
+from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.resources import free_memory_bytes, n_cores
 
@@ -52,10 +54,15 @@ class LocalExecutor(Executor):
 
     - ``n_threads``: the size of the pool. Defaults to the number of cores available to the process.
     - ``memory_bytes``: the memory budget for blocks. Defaults to half of the free memory.
+    - ``cache``: where the remaining blocks are reloaded from. Without it, that is the source.
     """
 
     def __init__(
-        self, source: Source, n_threads: int | None = None, memory_bytes: int | None = None
+        self,
+        source: Source,
+        n_threads: int | None = None,
+        memory_bytes: int | None = None,
+        cache: FitCache | None = None,
     ) -> None:
         self.source = source
         self._n_blocks = len(source.row_chunks)
@@ -64,11 +71,21 @@ class LocalExecutor(Executor):
         self._loaders = source.loaders()
         placed = dict.fromkeys(range(self._n_blocks), _WORKER)
         self._read_with_previous = list_continuations(self._loaders)
-        memory = {_WORKER: free_memory_bytes() // 2 if memory_bytes is None else memory_bytes}
+        if memory_bytes is None:
+            memory_bytes = free_memory_bytes() // 2
+        block_nbytes = source.block_nbytes
+        if sum(block_nbytes) > memory_bytes:
+            check_state_fits(source, memory_bytes)
+            memory_bytes -= source.state_row_bytes * sum(source.row_chunks)
         self._resident = sorted(
-            choose_resident(source.block_nbytes, placed, memory, self._read_with_previous)
+            choose_resident(block_nbytes, placed, {_WORKER: memory_bytes}, self._read_with_previous)
         )
         self.is_resident = len(self._resident) == self._n_blocks
+        self._cache = cache
+        self._readers = self._loaders  # for the blocks that are not in memory
+        if cache is not None and isinstance(source, DaskSource) and not self.is_resident:
+            self._readers = cache_loaders(self._loaders, cache.open())
+        self._states: dict[int, dict[int, Any]] = {}  # see `BlockStream`
         # Blocks that are loaded by a single read must go to the same thread. Blocks that are
         # already in memory can be spread freely.
         self._read_groups = group_reads(
@@ -117,6 +134,8 @@ class LocalExecutor(Executor):
         for result in map_shards(evaluate, range(n_shards)):
             total.update(result.nodes)
             busy_s += result.busy_s
+        if self._cache is not None:
+            self._cache.warn_once(get_problem(self._cache.get_store))
         whole, times_s = query.finish(total.value), {_WORKER: busy_s / self._n_threads}
         return RoundResult(whole, watch.seconds, times_s, 0, passes=query.share)
 
@@ -142,13 +161,18 @@ class LocalExecutor(Executor):
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
         self._blocks = {}
+        self._states = {}
 
     def _load(self) -> None:
         """Load the blocks that are meant to stay in memory, unless they are already loaded."""
         if not self._blocks:
             read_groups = group_reads(self._resident, self._read_with_previous)
-            loaded = self._map(lambda numbers: list(self._open(numbers)), read_groups)
+            loaded = self._map(self._load_group, read_groups)
             self._blocks = {block.number: block for block in chain.from_iterable(loaded)}
+
+    def _load_group(self, numbers: Sequence[int]) -> list[Block]:
+        loaded = read_ahead(self._loaders[number] for number in numbers)
+        return [Block(number, *raw) for number, raw in zip(numbers, loaded, strict=True)]
 
     def _map(self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
         # Run in a copy of the caller's context, so that user code can find its client or worker.
@@ -161,9 +185,9 @@ class LocalExecutor(Executor):
         others = self._pool.map(call, calls[1:]) if len(calls) > 1 else ()
         return chain([calls[0]()], others)
 
-    def _open(self, numbers: Sequence[int]) -> Iterator[Block]:
+    def _open(self, numbers: Sequence[int]) -> Iterable[Block]:
         if len(self._blocks) == self._n_blocks:
             return map(self._blocks.__getitem__, numbers)
-        read = read_ahead(self._blocks.get(number, self._loaders[number]) for number in numbers)
-        steps = ([step.for_block(number) for step in self._steps] for number in numbers)
-        return map(open_block, numbers, read, steps)
+        sources = {number: self._blocks.get(number, self._readers[number]) for number in numbers}
+        steps = {number: [step.for_block(number) for step in self._steps] for number in numbers}
+        return BlockStream(sources, steps, self._states)

@@ -19,7 +19,7 @@ from functools import cache, reduce
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
-from dask_dml._data.block_source import RawBlock, RowRange, Source, make_raw_block, slice_block
+from dask_dml._data.block_source import RowRange, Source, make_raw_block, slice_block
 from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._matrix.operations import ColumnBlocks, column_edges
 from dask_dml._supervision.fault_events import FaultEvent
@@ -51,7 +51,8 @@ MIN_GROUP_ROWS = 3
 class StaleBlockError(RuntimeError):
     """Raised when a block gets an incremental update (`Query.delta`) but missed an earlier one.
 
-    The executor then sends that block the full query.
+    The executor then sends that block the full query. A block that has gone missing from the disk
+    cache raises it too, and is then sent the tasks that read it.
     """
 
 
@@ -96,12 +97,14 @@ class Payload:
 class Step:
     """Computes a value that is cached with each block, such as its encoded target.
 
-    Subclasses are dataclasses, and their fields are sent to the workers. They can override two
+    Subclasses are dataclasses, and their fields are sent to the workers. They can override these
     class attributes:
 
     - ``name``: the key of the value in `Block.kept`. A later step with the same name overwrites
       the value.
     - ``reads``: the fields of the block that the step needs. The other fields may be missing.
+    - ``is_stateful``: whether queries update the value. It then stays in memory even if its block
+      does not, instead of being computed again each time the block is loaded.
 
     Examples
     --------
@@ -122,6 +125,7 @@ class Step:
 
     name = "value"
     reads = EVERYTHING
+    is_stateful = False
 
     def __call__(self, block: Block) -> Any:
         """Compute the value to cache for one block."""
@@ -143,6 +147,7 @@ class ShardResult(Payload, Generic[A]):
     busy_s: float
     worker: str
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
+    cache_problem: str = ""  # see `BlockStore.problem`
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
@@ -417,14 +422,6 @@ class ChainQuery(Query[Any]):
         for block in blocks:
             state = self.function(state, block)
         return state
-
-
-def open_block(number: int, block: Block | RawBlock, steps: Iterable[Step]) -> Block:
-    """Turn a freshly loaded `RawBlock` into a `Block` by running ``steps`` on it.
-
-    An argument that is already a `Block` is returned unchanged.
-    """
-    return block if isinstance(block, Block) else Block(number, *block).after(steps)
 
 
 def cut_block(

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from dask_dml._data.block_source import Source
+from dask_dml.errors import IncompatibleError
+
 
 def choose_resident(
     block_nbytes: Sequence[float],
@@ -35,6 +38,18 @@ def choose_resident(
                 resident_nbytes += group_nbytes
                 chosen.update(group)
     return chosen
+
+
+def check_state_fits(source: Source, available_bytes: float) -> None:
+    """Raise IncompatibleError if what has to stay in memory of streamed blocks is too large."""
+    state_bytes = source.state_row_bytes * sum(source.row_chunks)
+    if state_bytes > available_bytes:
+        raise IncompatibleError(
+            f"the blocks take {sum(source.block_nbytes) / 1e9:.3g} GB in all. Their features can "
+            f"go to disk, but the training state of {state_bytes / 1e9:.3g} GB must stay in "
+            "memory, and is more than is available: add workers or memory, or fit on a sample of "
+            "the rows"
+        )
 
 
 def group_reads(blocks: Iterable[int], read_with_previous: Collection[int]) -> list[list[int]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from copy import copy, deepcopy
 from dataclasses import dataclass, replace
 from functools import wraps
@@ -31,6 +31,7 @@ from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._base.supervision import open_scope
 from dask_dml._data.block_source import Source
+from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.dask_arrays import has_column_chunks, map_rows, mean_of_rows, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
@@ -314,6 +315,7 @@ class Estimator(FitsNearWorkers, Storable):
         *,
         may_fetch: bool = True,
         is_fit: bool = True,
+        cache: FitCache | None = None,
     ) -> Iterator[Run]:
         """Choose where to compute, and keep the data loaded there until the context exits.
 
@@ -324,6 +326,7 @@ class Estimator(FitsNearWorkers, Storable):
         - ``may_fetch``: whether a small dataset may be copied from the cluster to this process,
           where it is faster to fit.
         - ``is_fit``: whether to manage checkpoints and set the common fitted attributes.
+        - ``cache``: the disk cache, if the fit has opened it for an earlier pass.
         """
         name, runtime = type(self).__name__, self._runtime()
         needs_rows = name if needs_rows is None else needs_rows
@@ -347,7 +350,9 @@ class Estimator(FitsNearWorkers, Storable):
             executor: Executor
             if small is None:
                 n_rounds = self._expected_rounds(source) if is_fit else 1
-                executor = runtime.executor(source, run_id, n_rounds)
+                if is_fit and cache is None:
+                    cache = opened.enter_context(closing(runtime._create_cache(source)))
+                executor = runtime.executor(source, run_id, n_rounds, cache)
             else:
                 executor = LocalExecutor(small)
             opened.callback(executor.close)
@@ -357,13 +362,6 @@ class Estimator(FitsNearWorkers, Storable):
             if small is not None:
                 megabytes = sum(source.block_nbytes) / 1e6
                 history.where += f", faster than a cluster: {megabytes:.2g} MB"
-            if not (runtime.plan.is_synchronous or executor.is_resident):
-                gigabytes = sum(source.block_nbytes) / 1e9
-                raise IncompatibleError(
-                    f"a {runtime.plan.name} fit keeps all rows in memory, and {gigabytes:.3g} GB "
-                    "are too large for it: add workers, or use the default topology and "
-                    "consistency, which read rows again in each round"
-                )
             if checkpoints is not None:
                 opened.enter_context(checkpoints)
             chunks = source.row_chunks

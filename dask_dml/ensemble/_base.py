@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, cast
@@ -20,6 +20,7 @@ from dask_dml._base.coordinates import check_coordinates
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._data.block_source import ArraySource, Source
+from dask_dml._data.cache.loaders import tee_source
 from dask_dml._data.columns.category_codes import (
     FrameCategories,
     detect_categorical_features,
@@ -224,25 +225,24 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _grow(self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]) -> Training:
         """Grow the trees, and set the fitted attributes that all ensembles share."""
-        with self._track_call() as call:
+        with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
             seed = check_random_state(self.random_state or 0).randint(np.iinfo(np.int32).max // 2)
             table = get_table_meta(rows.X)
-            initial, raw = self._get_initial_ensemble(rows, table, int(seed))
-            self._has_offset, binned = rows.offset is not None, bin_source(raw, initial.binner)
+            previous = self._get_warm_start_ensemble()
+            raw = self._encode_categories(rows, table, previous)
+            cache = resources.enter_context(closing(self._runtime()._create_cache(raw)))
+            to_sample, to_bin = tee_source(raw, cache)
+            binner = self._learn_bins(to_sample, int(seed))
+            initial = self._get_initial_ensemble(rows, table, previous, binner)
+            self._has_offset = rows.offset is not None
+            binned = bin_source(to_bin, initial.binner)
             with (
                 self._open_run(
-                    BlockedRows(table, coordinates=self._coordinates, blocks=binned)
+                    BlockedRows(table, coordinates=self._coordinates, blocks=binned), cache=cache
                 ) as opened,
                 closing(HelperThreads()) as helpers,
             ):
-                if not opened.executor.is_resident:
-                    gigabytes = sum(opened.source.block_nbytes) / 1e9
-                    raise IncompatibleError(
-                        f"{type(self).__name__} keeps all binned rows in memory, which takes "
-                        f"{gigabytes:.3g} GB and is more than is available: add workers or memory, "
-                        "or fit on a sample of the rows"
-                    )
                 summary = opened.summarise(
                     BinnedSummaryQuery(self._target_kind, binned.feature_names)
                 )
@@ -257,12 +257,13 @@ class TreeEstimator(RunParameters, Estimator):
         self.n_features_in_, self.n_iter_ = initial.binner.n_features, state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
+        if to_bin is not raw:
+            binned = bin_source(raw, initial.binner)  # Lazy attributes outlive the cache.
         return Training(solver, state, binned)
 
-    def _get_initial_ensemble(self, rows: Rows, table: Any, seed: int) -> tuple[Ensemble, Source]:
-        """Return the ensemble to add trees to, and the data with codes for its categories."""
-        initial = self._get_warm_start_ensemble()
-        if initial is None:
+    def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
+        """Return the data with codes for its categories; ``previous`` is that of a warm start."""
+        if previous is None:
             self.is_categorical_ = detect_categorical_features(
                 rows.X, rows.names, self.categorical_features
             )
@@ -271,13 +272,19 @@ class TreeEstimator(RunParameters, Estimator):
             self._check_names(table)
             self._check_offset(rows.offset, "fit with warm_start=True")
         raw = replace(rows, X=self._categories.encode(rows.X)).source(self)
-        if initial is None:
-            initial = Ensemble(self._learn_bins(raw, seed), Trees.none(), np.empty(0))
-            self._set_columns(Rows(table, coordinates=rows.coordinates), initial.binner.n_features)
-        else:
+        if previous is not None:
             self._check_width(len(raw.feature_names))
-            self._warn_of_new_values(table, initial.binner, self._learn_bins(raw, seed))
-        return initial, raw
+        return raw
+
+    def _get_initial_ensemble(
+        self, rows: Rows, table: Any, previous: Ensemble | None, binner: Binner
+    ) -> Ensemble:
+        """Return the ensemble to add trees to, given the bins of the data of this fit."""
+        if previous is not None:
+            self._warn_of_new_values(table, previous.binner, binner)
+            return previous
+        self._set_columns(Rows(table, coordinates=rows.coordinates), binner.n_features)
+        return Ensemble(binner, Trees.none(), np.empty(0))
 
     def _warn_of_new_values(self, table: Any, binner: Binner, fresh: Binner) -> None:
         """Warn if a warm start cannot learn from some features, because it keeps the old bins."""

@@ -365,7 +365,8 @@ def bin_source(source: Source, binner: Binner) -> Source:
         sample_weight=lazy_weight,
         feature_names=names,
         known_nbytes=tuple(n * (row_bytes + ROW_BYTES) for n in rows),
-        read_nbytes=source.read_nbytes + raw_row_bytes * max(rows),
+        read_nbytes=max(source.read_nbytes, raw_row_bytes * max(rows)),
+        state_row_bytes=ROW_BYTES,
         min_parts=_MIN_BLOCKS,
     )
 

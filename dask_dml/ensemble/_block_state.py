@@ -2,14 +2,15 @@
 
 For each of its samples, a block keeps the raw prediction and the current node in every tree being
 grown. If a block is lost, both are recomputed from the finished trees and the splits made so far.
-When a block moves to another worker, its raw predictions move with it.
+When a block moves to another worker, its raw predictions move with it. If the binned features do
+not fit in memory, they are read from the disk cache for each query, and only this state is kept.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, Self
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._engine.block_stream import StreamedBlock, take_batch
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import (
     A,
@@ -86,6 +88,7 @@ class InitBlockState(Step):
 
     name = BLOCK_STATE
     reads = frozenset({"y", "sample_weight"})
+    is_stateful = True
 
     def __call__(self, block: Block) -> TreeBlockState:
         first, n_total = sum(self.row_chunks[: block.number]), sum(self.row_chunks)
@@ -127,9 +130,38 @@ class StartTrees(Query[Any]):
         return replace(self, trees=None, last=last)
 
     def __call__(self, block: Block) -> Any:
-        state: TreeBlockState = block.kept[BLOCK_STATE]
-        with state.lock:
+        with _open_state(block) as state:
             return state.start(block.X, self)
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        return super().evaluate_shard(n_blocks, _sharing_buffers(blocks), worker)
+
+
+def _sharing_buffers(blocks: Iterable[Block]) -> Iterator[Block]:
+    """Give all blocks the first one's buffer pool, so that they do not keep megabytes each."""
+    pool: BufferPool | None = None
+    for block in blocks:
+        state: TreeBlockState = block.kept[BLOCK_STATE]
+        pool = pool or state.buffer_pool
+        state.buffer_pool = pool
+        yield block
+
+
+@contextmanager
+def _open_state(block: Block) -> Iterator[TreeBlockState]:
+    """Lock a block's state. A streamed block lends it the binned features for that time."""
+    state: TreeBlockState = block.kept[BLOCK_STATE]
+    with state.lock:
+        if not isinstance(block, StreamedBlock):
+            yield state
+            return
+        state.attach(_BinnedData(block.X, state.layout, has_column_copy=False))
+        try:
+            yield state
+        finally:
+            state.detach()
 
 
 @dataclass(frozen=True)
@@ -156,22 +188,27 @@ class HistogramQuery(Query[A]):
         return self._evaluate([block])
 
     def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
-        """Accumulate all of a worker's blocks directly into one set of histograms."""
-        watch, total = Stopwatch(), TreeSum[A](n_blocks)
-        first, *others = sorted(blocks, key=lambda block: block.number)
-        histograms: Any = self._evaluate([first, *others])
-        total.add((0, first.number), histograms)
-        total.update(((0, block.number), histograms.zero) for block in others)
+        """Accumulate the blocks that are in memory together into one set of histograms."""
+        watch = Stopwatch()
+        histograms: Any = None
+        numbers: list[int] = []
+        remaining = _sharing_buffers(blocks)
+        while batch := sorted(take_batch(remaining), key=lambda block: block.number):
+            built = self._evaluate(batch)
+            histograms = built if histograms is None else histograms + built
+            numbers += [block.number for block in batch]
+            del batch, built  # free the memory before the next batch is read
+        first, *others = sorted(numbers)
+        total = TreeSum[A](n_blocks)
+        total.add((0, first), histograms)
+        total.update(((0, number), histograms.zero) for number in others)
         return ShardResult(total.nodes, watch.seconds, worker)
 
     def _evaluate(self, blocks: Sequence[Block]) -> A:
         states: list[TreeBlockState] = [block.kept[BLOCK_STATE] for block in blocks]
         with ExitStack() as locked:
             for state, block in zip(states, blocks, strict=True):
-                # All blocks share the first one's buffer pool. Otherwise, every block that had ever
-                # come first would keep megabytes of its own buffers.
-                state.buffer_pool = states[0].buffer_pool
-                locked.enter_context(state.lock)
+                locked.enter_context(_open_state(block))
                 if not state.has_started(self.start):
                     state.start(block.X, self.start)
             return self._build(states, partition_blocks(states, self.splits))
@@ -203,14 +240,11 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArra
 class _BinnedData:
     """A block's binned data in the forms that the kernels read; see `BlockAddresses`."""
 
-    def __init__(self, bins: Any, layout: BinLayout, n_total: int) -> None:
+    def __init__(self, bins: Any, layout: BinLayout, has_column_copy: bool) -> None:
         self.given = bins
         if isinstance(bins, np.ndarray):
-            by_rows, is_small = (
-                np.ascontiguousarray(bins),
-                n_total * bins.shape[1] <= _MAX_COPY_BYTES,
-            )
-            by_columns = np.asfortranarray(bins) if is_small else by_rows
+            by_rows = np.ascontiguousarray(bins)
+            by_columns = np.asfortranarray(bins) if has_column_copy else by_rows
             self._arrays: Sequence[NDArray[Any]] = by_rows, by_columns
             self.addresses = (
                 by_rows.ctypes.data,
@@ -280,6 +314,16 @@ class TreeBlockState:
         """Report the eventual size, because Dask measures it only once, before training starts."""
         return ROW_BYTES * len(self.samples.target)
 
+    def attach(self, data: _BinnedData) -> None:
+        """Let the kernels read the block's binned features from ``data``."""
+        self._data = data
+        self._addresses = None
+
+    def detach(self) -> None:
+        """Drop the binned features, until `attach` is called."""
+        self._data = None
+        self._addresses = None
+
     def has_started(self, query: StartTrees) -> bool:
         """Whether the block is growing the trees that ``query`` starts."""
         return self.n_splits >= 0 and self._count_applied_trees(query) == query.n_finished
@@ -289,7 +333,8 @@ class TreeBlockState:
         with self._predictions_lock:
             self._update_raw_predictions(bins, query)
         if self._data is None or self._data.given is not bins:
-            self._data = _BinnedData(bins, self.layout, self.samples.n_total)
+            is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
+            self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
         result, is_drawn = self._begin_trees(query.objective, query.n_finished)
         shape = len(self._contributions), len(self.samples.target)
         if self.sample_indices.shape != shape:

@@ -75,8 +75,9 @@ def test_a_journal_of_other_rows_is_refused(tmp_path):
         model.fit(X[:-1], Y[:-1])
 
 
-def test_rows_that_do_not_fit_in_memory_are_refused(monkeypatch):
+def test_rows_that_do_not_fit_in_memory_are_streamed(monkeypatch):
+    expected = LogisticRegression().fit(X, Y)
     monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
     runtime = dml.Runtime(client="local", consistency="async")
-    with pytest.raises(IncompatibleError, match="keeps all rows in memory"):
-        LogisticRegression(runtime=runtime).fit(X, Y)
+    fitted = LogisticRegression(runtime=runtime).fit(X, Y)
+    np.testing.assert_allclose(fitted.coef_, expected.coef_, atol=1e-3)

@@ -1,10 +1,11 @@
-"""Data that does not fit in the workers' memory is read again each pass, a few blocks at a time."""
+"""Data that does not fit in the workers' memory is streamed, a few blocks at a time."""
 
 from __future__ import annotations
 
 import uuid
 from collections import Counter
 
+import dask
 import dask.array as da
 import numpy as np
 import pytest
@@ -42,6 +43,12 @@ def test_the_same_bits_as_from_memory(client, problem, local, same_bits, tmp_pat
 
 
 @pytest.fixture
+def no_disk():
+    with dask.config.set({"dml.cache.limit": 0}):
+        yield
+
+
+@pytest.fixture
 def reads(client):
     """Makes rows that say when a block is read, and counts how often each was."""
     queue = Queue(f"reads-{uuid.uuid4()}", client)
@@ -62,7 +69,7 @@ def reads(client):
     queue.close()
 
 
-@pytest.mark.usefixtures("streamed", "split")
+@pytest.mark.usefixtures("streamed", "split", "no_disk")
 def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads, local, same_bits):
     X, y = problem.lazy(problem.X, 250), problem.lazy(problem.number, 250)
     fitted = Ridge().fit(reads.of(X), y)
@@ -81,7 +88,7 @@ def half_stays(client, problem, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("half_stays", "small_blocks")
+@pytest.mark.usefixtures("half_stays", "small_blocks", "no_disk")
 def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
     client, problem, local, same_bits, reads
 ):
@@ -93,7 +100,7 @@ def test_blocks_that_fit_are_read_once_and_the_bits_are_the_same(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("half_stays", "split")
+@pytest.mark.usefixtures("half_stays", "split", "no_disk")
 def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local, same_bits, reads):
     X, y = problem.lazy(problem.X), problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(reads.of(X), y)

@@ -1,0 +1,130 @@
+"""Reading blocks through the cache."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from operator import getitem
+from typing import Any
+from uuid import uuid4
+
+import dask
+import dask.array as da
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
+
+from dask_dml._data.block_source import (
+    BlockLoader,
+    DaskSource,
+    GraphLoader,
+    PartLoader,
+    RawBlock,
+    Source,
+    merge_graphs,
+)
+from dask_dml._data.cache.fit_cache import FitCache, GetStore
+from dask_dml._data.dask_arrays import delayed_chunks
+from dask_dml._data.shared_tasks import select_shared_tasks
+from dask_dml._supervision.policy import annotations_of
+
+
+@dataclass(frozen=True, slots=True)
+class CachedLoader:
+    """Loads a chunk from the cache, or else with ``load``, and then stores it."""
+
+    load: BlockLoader
+    get_store: GetStore
+    number: int  # identifies the chunk within the fit
+
+    def __call__(self) -> RawBlock:
+        store = self.get_store()
+        name = f"chunk-{self.number}"
+        if (values := store.read(name)) is not None:
+            return RawBlock(*values)
+        block = self.load()
+        store.write(name, block)
+        return block
+
+
+def cache_loaders(loaders: Sequence[BlockLoader], get_store: GetStore) -> list[BlockLoader]:
+    """Make the loaders of all blocks use the cache. The blocks of a chunk still share one read."""
+    cached: list[BlockLoader] = []
+    for number, loader in enumerate(loaders):
+        if not isinstance(loader, PartLoader):
+            cached.append(CachedLoader(loader, get_store, number))
+            continue
+        if loader.chunk_slice.rows.start == 0:
+            whole = CachedLoader(loader.whole, get_store, number)
+        cached.append(replace(loader, whole=whole))
+    return cached
+
+
+def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
+    """Return two sources with the same data, for one pass each, which read ``source`` only once.
+
+    The first leaves its chunks in the cache, and the second takes them out again. A source whose
+    chunks are in memory, or cannot be computed one by one, is simply returned twice.
+    """
+    if not isinstance(source, DaskSource) or source.is_on_cluster:
+        return source, source
+    if source.columns.n_parts > 1 or source.columns.is_owned:
+        return source, source
+    given = (source.parts[0], source.y, source.sample_weight, source.offset)
+    arrays = [array for array in given if array is not None]
+    chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays)), strict=True))
+    graph = merge_graphs(chunks)
+    loaders = [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
+    shared = select_shared_tasks(loaders)
+    loaders = [loader.without(shared) for loader in loaders]
+    keys = [key for loader in loaders for key in loader.graph]
+    # As after a shuffle, the chunks have so many tasks in common that two passes are cheaper.
+    if len(keys) > 2 * len(set(keys)):
+        return source, source
+    get_store = cache.open()
+    annotations = {} if cache.client is None else annotations_of(arrays)
+
+    def build(read: Callable[..., Sequence[Any]]) -> DaskSource:
+        name = f"read-chunk-{uuid4().hex}"
+        tasks = dict(shared.graph)
+        for number, loader in enumerate(loaders):
+            chunk = _TeedChunk(loader, get_store, f"raw-{number}")
+            tasks[name, number] = Task((name, number), read, chunk, *map(TaskRef, shared.keys))
+        with dask.annotate(**annotations):
+            built = iter([_select_item(tasks, name, *each) for each in enumerate(arrays)])
+        return replace(
+            source.with_known_nbytes(),
+            parts=(next(built),),
+            y=next(built),
+            sample_weight=None if source.sample_weight is None else next(built),
+            offset=None if source.offset is None else next(built),
+        )
+
+    return build(_TeedChunk.read_first), build(_TeedChunk.read_last)
+
+
+@dataclass(frozen=True, slots=True)
+class _TeedChunk:
+    loader: GraphLoader
+    get_store: GetStore
+    name: str
+
+    def read_first(self, *inputs: object) -> Sequence[Any]:
+        store = self.get_store()
+        if (values := store.read(self.name)) is None:
+            values = replace(self.loader, inputs=inputs).compute()
+            store.hold(self.name, values)
+        return values
+
+    def read_last(self, *inputs: object) -> Sequence[Any]:
+        return self.get_store().take(self.name) or replace(self.loader, inputs=inputs).compute()
+
+
+def _select_item(tasks: dict[Any, Any], name: str, index: int, like: da.Array) -> da.Array:
+    """Return an array whose chunks are item ``index`` of the results of the tasks ``name``."""
+    item_name = f"{name}-{index}"
+    items: dict[Any, Any] = {}
+    for number in range(like.numblocks[0]):
+        key = (item_name, number, *(0,) * (like.ndim - 1))
+        items[key] = Task(key, getitem, TaskRef((name, number)), index)
+    graph = HighLevelGraph({name: tasks, item_name: items}, {name: set(), item_name: {name}})
+    return da.Array(graph, item_name, like.chunks, meta=like._meta)

@@ -1,0 +1,124 @@
+"""What a task needs in order to read the blocks that do not fit in the workers' memory.
+
+A block's task graph can be large, so it is sent only until the block's worker has cached the block.
+If the file turns out to be missing or damaged, the task is repeated with the graph.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple, NoReturn
+
+import psutil
+from distributed import Future, get_worker
+
+from dask_dml._compat.distributed import get_pause_bytes
+from dask_dml._data.block_source import BlockLoader, DaskSource, GraphLoader, slice_loader
+from dask_dml._data.cache.fit_cache import FitCache, GetStore
+from dask_dml._data.cache.loaders import CachedLoader
+from dask_dml._data.shared_tasks import is_worth_sharing, select_shared_tasks
+from dask_dml._engine.query import StaleBlockError
+
+# A worker keeps no further states above this fraction of the memory at which Dask would pause it.
+_STATE_FRACTION = 0.95
+
+
+class StreamReaders:
+    """Makes the loaders of a source's column blocks."""
+
+    def __init__(self, source: DaskSource, cache: FitCache | None) -> None:
+        self._cuts = source.chunk_slices
+        self._cache = cache
+        self._whole_graphs = source.graph_loaders()
+        self._shared: GraphLoader | None = None  # the tasks that run once for all chunks
+        if not source.columns.is_owned:  # Dask could copy their results to another party.
+            shared = select_shared_tasks(self._whole_graphs)
+            self._shared = shared if is_worth_sharing(shared, len(self._whole_graphs)) else None
+        self._shared_results: Future[Sequence[Any]] | None = None
+        self._being_read: set[int] = set()  # the blocks whose tasks use `_shared_results`
+        self._cached_at: dict[int, str] = {}
+        self._is_cache_reliable = cache is not None and cache.uses_disk
+
+    def get_standalone(self, number: int) -> BlockLoader:
+        """Return a loader that depends on no other worker."""
+        return self._wrap(number, self._whole_graphs[self._cuts[number].chunk])
+
+    def get_complete(self, number: int, persist: Callable[..., Future[Any]]) -> BlockLoader:
+        """Return a loader that can read the source; ``persist(function)`` runs the shared tasks."""
+        if self._shared is None:
+            return self.get_standalone(number)
+        if self._shared_results is None or self._shared_results.status == "error":
+            self._shared_results = persist(self._shared.compute)
+        self._being_read.add(number)
+        own = self._whole_graphs[self._cuts[number].chunk].without(self._shared)
+        return self._wrap(number, replace(own, inputs=self._shared_results))
+
+    def get_cache_only(self, number: int) -> BlockLoader:
+        """Return a small loader, which raises `StaleBlockError` if the block is not cached."""
+        return self._wrap(number, _report_miss)
+
+    def is_cached(self, number: int, worker: str) -> bool:
+        """Whether a worker is expected to have a block in its cache."""
+        return self._is_cache_reliable and self._cached_at.get(number) == worker
+
+    def record_read(self, numbers: Sequence[int], worker: str) -> None:
+        """Note that a worker has read blocks, and so has probably cached them."""
+        self._cached_at |= dict.fromkeys(numbers, worker)
+        self._being_read.difference_update(numbers)
+        if self._is_cache_reliable and self._shared_results is not None and not self._being_read:
+            self._shared_results.release()  # Training needs the memory.
+            self._shared_results = None
+
+    def record_retry(self, numbers: Iterable[int]) -> None:
+        """Note that a task is repeated, and must not rely on the cache this time."""
+        for number in numbers:
+            self._cached_at.pop(number, None)
+        if self._cache is not None and self._cache.has_warned:
+            self._is_cache_reliable = False  # Otherwise, every round would be tried twice.
+
+    def _wrap(self, number: int, load_chunk: BlockLoader) -> BlockLoader:
+        cut = self._cuts[number]
+        if self._cache is not None:
+            load_chunk = CachedLoader(load_chunk, self._cache.open(), cut.chunk)
+        return slice_loader(load_chunk, cut)
+
+
+def _report_miss() -> NoReturn:
+    raise StaleBlockError
+
+
+def release_read_buffers() -> None:
+    """Free the memory that Arrow keeps after it has decoded files, which can be 100 MB."""
+    if "pyarrow" in sys.modules:
+        import pyarrow as pa
+
+        pa.allocate_buffer(1)  # Its allocator ignores a thread that has never allocated.
+        pa.default_memory_pool().release_unused()
+
+
+class StreamContext(NamedTuple):
+    """How a task treats its streamed blocks."""
+
+    n_ahead: int  # number of chunks to prefetch
+    get_store: GetStore | None  # None if no cache is in use
+    worker: str  # the worker to which the task's blocks are assigned
+    assigned: frozenset[int]  # the blocks whose states that worker should keep
+
+    def open_states(self) -> dict[int, dict[int, Any]]:
+        """Return this worker's `BlockStream.states`, without those of blocks that have left it."""
+        if self.get_store is None:
+            return {}
+        states = self.get_store().states
+        if get_worker().address == self.worker:
+            for number in set(states) - self.assigned:
+                states.pop(number, None)
+        return states
+
+    def has_room(self) -> bool:
+        """Whether this worker should keep one more state, which Dask could not spill to disk."""
+        worker = get_worker()
+        is_standing_in = worker.address != self.worker
+        max_bytes = _STATE_FRACTION * get_pause_bytes(worker)
+        return not is_standing_in and psutil.Process().memory_info().rss < max_bytes

@@ -1,0 +1,92 @@
+"""The blocks of a shard, of which some are in memory and the others are loaded when needed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dask_dml._data.block_source import READ_AHEAD, BlockLoader, RawBlock, read_ahead
+from dask_dml._engine.query import Block, Step
+from dask_dml._matrix.operations import matrix_nbytes
+
+# A batch ends once its streamed blocks take this much memory.
+_BATCH_BYTES = 2**25
+
+
+class StreamedBlock(Block):
+    """A block that is loaded anew for each query, so that nothing should hold on to its X."""
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True)
+class BlockStream:
+    """An iterable of blocks, which holds only a few streamed ones at a time.
+
+    - ``sources``: each block or its loader, by number.
+    - ``steps``: the steps to run on each block after it is loaded.
+    - ``states``: the values of stateful steps, by block and then by the index of the step. They
+      outlive the stream, which adds those that are missing.
+    - ``n_ahead``: see `read_ahead`.
+    - ``has_room``: tells whether there is memory for the state of one more block.
+    """
+
+    sources: Mapping[int, Block | BlockLoader]
+    steps: Mapping[int, Sequence[Step]]
+    states: dict[int, dict[int, Any]]
+    n_ahead: int = READ_AHEAD
+    has_room: Callable[[], bool] = lambda: True
+
+    def __iter__(self) -> Iterator[Block]:
+        return map(self._open, self.sources, read_ahead(self.sources.values(), self.n_ahead))
+
+    def load(self, number: int) -> Block:
+        """Return one block."""
+        source = self.sources[number]
+        return source if isinstance(source, Block) else self._open(number, source())
+
+    def _open(self, number: int, loaded: Block | RawBlock) -> Block:
+        if isinstance(loaded, Block):
+            return loaded
+        block = StreamedBlock(number, *loaded)
+        for index, step in enumerate(self.steps[number]):
+            is_kept = step.is_stateful and (number in self.states or self.has_room())
+            values = self.states.setdefault(number, {}) if is_kept else {}
+            if index not in values:
+                values[index] = step(block)
+            block = block._replace(kept={**block.kept, step.name: values[index]})
+        return block
+
+
+class _BlocksByNumber(Mapping[int, Block]):
+    def __init__(self, stream: BlockStream) -> None:
+        self._stream = stream
+
+    def __getitem__(self, number: int) -> Block:
+        return self._stream.load(number)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._stream.sources)
+
+    def __len__(self) -> int:
+        return len(self._stream.sources)
+
+
+def index_blocks(blocks: Iterable[Block]) -> Mapping[int, Block]:
+    """Return a shard's blocks by number. A streamed block is loaded each time it is looked up."""
+    if isinstance(blocks, BlockStream):
+        return _BlocksByNumber(blocks)
+    return {block.number: block for block in blocks}
+
+
+def take_batch(blocks: Iterator[Block]) -> list[Block]:
+    """Return as many of the next blocks as may be in memory at once."""
+    batch = []
+    streamed_bytes = 0
+    for block in blocks:
+        batch.append(block)
+        streamed_bytes += matrix_nbytes(block.X) if isinstance(block, StreamedBlock) else 0
+        if streamed_bytes >= _BATCH_BYTES:
+            break
+    return batch

@@ -1,0 +1,106 @@
+"""A fit in this process reads its source once, and gives the same model with little memory."""
+
+import dask
+import numpy as np
+import pytest
+import scipy.sparse
+from sklearn.base import clone
+from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
+
+from dask_dml.callbacks import FitStarted
+from dask_dml.cluster import KMeans
+from dask_dml.decomposition import PCA
+from dask_dml.ensemble import (
+    HistGradientBoostingClassifier,
+    HistGradientBoostingRegressor,
+    RandomForestClassifier,
+)
+from dask_dml.linear_model import LogisticRegression, SGDClassifier
+from dask_dml.naive_bayes import GaussianNB
+
+MODELS = [
+    LogisticRegression(),
+    SGDClassifier(loss="log_loss", max_iter=3, tol=None, random_state=0),
+    HistGradientBoostingClassifier(max_iter=3, early_stopping=True),
+    HistGradientBoostingRegressor(max_iter=3, loss="absolute_error"),
+    RandomForestClassifier(n_estimators=3),
+    KMeans(3, random_state=0),
+    PCA(2),
+    GaussianNB(),
+]
+
+
+@pytest.fixture
+def rows(tmp_path):
+    return CountedRows(tmp_path)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    with dask.config.set({"dml.cache.directory": tmp_path / "cache"}):
+        yield tmp_path / "cache"
+
+
+def stream_all_blocks(monkeypatch):
+    monkeypatch.setattr("dask_dml._engine.local_executor.choose_resident", lambda *_: set())
+    monkeypatch.setattr("dask_dml._data.cache.fit_cache.free_memory_bytes", lambda: 0)
+    monkeypatch.setattr("dask_dml._engine.block_stream._BATCH_BYTES", 1)
+
+
+def apply(model, X):
+    method = next(m for m in ("predict_proba", "transform", "predict") if hasattr(model, m))
+    return getattr(model, method)(X)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: type(model).__name__)
+def test_the_source_is_read_once_and_the_model_is_the_same(model, rows, folder, monkeypatch):
+    expected = clone(model).fit(rows.X, rows.y)
+    assert rows.take_counts() == [1] * N_CHUNKS
+    assert not folder.exists()
+    stream_all_blocks(monkeypatch)
+    fitted = clone(model).fit(rows.X, rows.y)
+    assert rows.take_counts() == [1] * N_CHUNKS
+    assert not list(folder.iterdir())
+    np.testing.assert_array_equal(apply(fitted, rows.sample), apply(expected, rows.sample))
+
+
+@pytest.mark.slow
+def test_trees_on_sparse_blocks_with_weights_and_offsets_are_the_same(rows, monkeypatch):
+    X = rows.X.clip(0).map_blocks(scipy.sparse.csr_array)
+    options = {"sample_weight": abs(rows.X[:, 2]), "offset": rows.X[:, 3]}
+    expected = HistGradientBoostingRegressor(max_iter=3).fit(X, rows.y, **options)
+    stream_all_blocks(monkeypatch)
+    fitted = clone(expected).fit(X, rows.y, **options)
+    np.testing.assert_array_equal(fitted.feature_importances_, expected.feature_importances_)
+
+
+def test_damaged_files_are_rebuilt_once(rows, folder, monkeypatch):
+    def damage(event):
+        if isinstance(event, FitStarted):
+            damage_three(list_cache_files(folder))
+
+    stream_all_blocks(monkeypatch)
+    fitted = LogisticRegression(callbacks=[damage]).fit(rows.X, rows.y)
+    assert rows.take_counts() == [1, 2, 2, 2]
+    np.testing.assert_array_equal(fitted.coef_, LogisticRegression().fit(rows.X, rows.y).coef_)
+
+
+def test_blocks_beyond_the_limit_are_read_again_with_one_warning(rows, monkeypatch):
+    stream_all_blocks(monkeypatch)
+    limited = dask.config.set({"dml.cache.limit": "40 kB"})
+    with limited, pytest.warns(UserWarning, match="limit of 40,000 bytes") as warned:
+        LogisticRegression().fit(rows.X, rows.y)
+    assert len(warned) == 1
+    assert rows.take_counts().count(1) == 2
+
+
+def test_an_interrupted_fit_removes_its_files(rows, folder, monkeypatch):
+    def interrupt(event):
+        if isinstance(event, FitStarted) and list_cache_files(folder):
+            raise KeyboardInterrupt
+
+    stream_all_blocks(monkeypatch)
+    with pytest.raises(KeyboardInterrupt):
+        LogisticRegression(callbacks=[interrupt]).fit(rows.X, rows.y)
+    assert not list(folder.iterdir())

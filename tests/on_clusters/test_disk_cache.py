@@ -1,0 +1,126 @@
+"""Blocks that do not fit in the workers' memory are read from their local disks."""
+
+from pathlib import Path
+
+import dask
+import numpy as np
+import pytest
+from distributed import Client
+from sklearn.base import clone
+from support.clusters import kill, wait_until, workers_of
+from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
+
+import dask_dml as dml
+from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.linear_model import LogisticRegression
+
+pytestmark = pytest.mark.slow
+
+each_model = pytest.mark.parametrize(
+    "model",
+    [LogisticRegression(solver="lbfgs"), HistGradientBoostingClassifier(max_iter=4, max_depth=3)],
+    ids=["linear", "trees"],
+)
+
+
+@pytest.fixture
+def rows(client, tmp_path, monkeypatch):
+    monkeypatch.setattr(ClusterExecutor, "_fits_in_memory", lambda _: False)
+    monkeypatch.setattr(ClusterExecutor, "memory_for_blocks", lambda *_: {})
+    return CountedRows(tmp_path)
+
+
+def fit(model, rows, *callbacks):
+    """Fit without speculative copies of slow tasks, which would add to the reads."""
+    runtime = dml.Runtime(faults=dml.FaultPolicy(speculation_factor=1e6))
+    return clone(model).set_params(runtime=runtime, callbacks=callbacks).fit(rows.X, rows.y)
+
+
+def assert_same_as_in_memory(fitted, model, rows):
+    expected = clone(model).set_params(runtime=dml.Runtime(client="local")).fit(rows.X, rows.y)
+    np.testing.assert_array_equal(*(m.predict_proba(rows.sample) for m in (fitted, expected)))
+
+
+def list_local_directories(client):
+    return [*client.run(lambda dask_worker: dask_worker.local_directory).values()]
+
+
+def wait_for_clean_up(*folders):
+    wait_until(
+        lambda: not any([*Path(f).glob("dml-blocks-*")] for f in folders), "no cache is left"
+    )
+
+
+@each_model
+def test_only_chunks_with_damaged_files_are_read_twice(client, rows, model, on_round):
+    folders = list_local_directories(client)
+    fitted = fit(model, rows, on_round(1, lambda: damage_three(list_cache_files(*folders))))
+    assert rows.take_counts() == [1, 2, 2, 2]
+    assert_same_as_in_memory(fitted, model, rows)
+    wait_for_clean_up(*folders)
+
+
+@each_model
+def test_a_disk_that_cannot_be_written_gives_one_warning(rows, model, tmp_path):
+    (tmp_path / "file").touch()
+    unusable = dask.config.set({"dml.cache.directory": tmp_path / "file" / "cache"})
+    with unusable, pytest.warns(UserWarning, match="local disk.*dml.cache.directory") as warned:
+        fitted = fit(model, rows)
+    assert len(warned) == 1
+    assert_same_as_in_memory(fitted, model, rows)
+
+
+@pytest.mark.exhaustive
+@each_model
+def test_a_killed_worker_changes_nothing_and_leaves_no_files(
+    client, rows, model, on_round, tmp_path
+):
+    killing = on_round(1, lambda: kill(client, workers_of(client)[:1]))
+    with dask.config.set({"dml.cache.directory": tmp_path}):
+        fitted = fit(model, rows, killing)
+    assert killing.done
+    assert_same_as_in_memory(fitted, model, rows)
+    wait_for_clean_up(tmp_path)
+
+
+def test_the_files_go_when_their_client_is_gone(client, cluster):
+    folders = list_local_directories(client)
+    with Client(cluster, set_as_default=False) as owner:
+        cache = FitCache(owner, is_shared=True)
+        get_store = cache.open()
+        owner.submit(lambda: get_store().write("chunk-0", [np.ones(3)]), pure=False).result()
+        assert list_cache_files(*folders)
+    wait_for_clean_up(*folders)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("options", [{"consistency": "async"}, {"topology": "peer-to-peer"}])
+def test_asynchronous_fits_read_the_source_once(rows, options, local):
+    runtime = dml.Runtime(faults=dml.FaultPolicy(speculation_factor=1e6), **options)
+    fitted = LogisticRegression(runtime=runtime).fit(rows.X, rows.y)
+    assert rows.take_counts() == [1] * N_CHUNKS
+    expected = LogisticRegression(runtime=local).fit(rows.X, rows.y)
+    np.testing.assert_allclose(fitted.coef_, expected.coef_, atol=1e-3)
+
+
+@pytest.mark.exhaustive
+def test_each_column_chunk_is_read_once(rows):
+    rows.X = rows.X.rechunk({1: 3}, method="tasks")
+    model = LogisticRegression(solver="block-newton")
+    fitted = fit(model, rows)
+    assert rows.take_counts() == [2] * N_CHUNKS
+    assert_same_as_in_memory(fitted, model, rows)
+
+
+def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
+    def make_encoder(table):
+        with (tmp_path / "encoders").open("a") as file:
+            file.write(".")
+        return table
+
+    encoder = dask.delayed(make_encoder)(np.ones(200_000))
+    rows.X = rows.X.map_blocks(lambda X, table: X * table[0], encoder, meta=rows.X._meta)
+    fit(LogisticRegression(), rows)
+    assert (tmp_path / "encoders").read_text() == "."
