@@ -378,7 +378,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             adapts_frequency=self.min_frequency is None,
         )
         choices = choose_encoders(summary, options)
-        with_groups: Callable[[Any], Any] = with_value_groups
+        with_groups = partial(with_value_groups, summary=summary)
         if any(each.target_means and each.target_means.has_clumped_folds for each in choices):
             summary = summarise_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)

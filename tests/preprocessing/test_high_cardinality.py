@@ -14,7 +14,7 @@ from support.tables import count_reads
 import dask_dml as dml
 from dask_dml._data.columns import high_cardinality, summaries, summarise
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.preprocessing import TableVectorizer
 
@@ -88,6 +88,16 @@ def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
     frame = dd.from_pandas(X.assign(y=y > 0).sort_values("y"), npartitions=7, sort=False)
     features = TableVectorizer(for_trees=True).fit_transform(frame[[*X]], frame["y"])
     np.testing.assert_array_equal(features.compute().sort_index(), expected)
+
+
+def test_rows_that_change_their_fold_between_reads_are_refused():
+    X, y = make_orders()
+    frame = dd.from_pandas(X.assign(y=y), npartitions=2)
+    sampled = frame.map_partitions(lambda part: part.sample(frac=0.9))
+    TableVectorizer().fit_transform(sampled[[*X]], sampled["y"]).compute()
+    noisy = frame.map_partitions(lambda p: p.assign(x=np.random.default_rng().random(len(p))))
+    with pytest.raises(DataError, match="would leak the target"):
+        make_model(for_trees=False).fit(noisy[[*X]], noisy["y"])
 
 
 @pytest.mark.parametrize("y", [None, np.zeros((6_000, 2)), np.zeros(6_000, "M8[s]")])

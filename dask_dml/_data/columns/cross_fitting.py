@@ -9,6 +9,7 @@ The groups go into the column `GROUP_COLUMN`. There are two ways to choose them:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -23,18 +24,30 @@ from dask_dml._data.columns.target_sums import group_by_values, group_rows
 from dask_dml._data.conversion import lazy_arrays
 from dask_dml._data.dask_arrays import align_row_chunks
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame, map_partitions
+from dask_dml.errors import DataError
 
 
-def with_value_groups(frame: Any) -> Any:
-    """Add the groups of `group_by_values` to a pandas or Dask DataFrame."""
-    if is_dask_frame(frame):
-        return map_partitions(partial(_add_value_groups, frame.columns), frame)
-    return _add_value_groups(frame.columns, frame)
+def with_value_groups(frame: Any, summary: TableSummary) -> Any:
+    """Add the groups of `group_by_values` to the pandas or Dask DataFrame that was summarised."""
+    add_groups = partial(_add_value_groups, frame.columns, sorted(summary.checksums))
+    return map_partitions(add_groups, frame) if is_dask_frame(frame) else add_groups(frame)
 
 
-def _add_value_groups(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
+def _add_value_groups(
+    columns: pd.Index[Any], checksums: Sequence[tuple[int, int]], part: pd.DataFrame
+) -> pd.DataFrame:
     frame = part[columns]  # The summary has not seen any further columns that a partition may have.
-    return _append_groups(frame, group_by_values(FrameReader(frame).hash_rows()))
+    hashes = FrameReader(frame).hash_rows()
+    # Other rows than before, as from a random sample, do no harm. The same rows in other folds do.
+    of_categories, of_values = hashes.checksum()
+    expected = [values for categories, values in checksums if categories == of_categories]
+    if expected and of_values not in expected:
+        raise DataError(
+            "a partition of X has the same categories as when it was first read, but other numbers "
+            "or times, so its target means would leak the target: seed any random columns, or "
+            "persist X or write it to files before fitting"
+        )
+    return _append_groups(frame, group_by_values(hashes.of_values))
 
 
 def summarise_by_random_groups(frame: Any, options: SummaryOptions, y: Any) -> TableSummary:

@@ -40,6 +40,17 @@ class Categories(NamedTuple):
     counts: NDArray[np.int64]
 
 
+class RowHashes(NamedTuple):
+    """For each row, a hash of its categories and a hash of all its values."""
+
+    of_categories: Keys
+    of_values: Keys
+
+    def checksum(self, rows: slice = slice(None)) -> tuple[int, int]:
+        """Return the sum of each kind of hash, which does not depend on the order of the rows."""
+        return int(self.of_categories[rows].sum()), int(self.of_values[rows].sum())
+
+
 class FrameReader:
     """Reads the columns of a frame, which are addressed by position.
 
@@ -114,18 +125,19 @@ class FrameReader:
     def _arrays(self) -> list[Any]:
         return column_arrays(self._frame)
 
-    def hash_rows(self) -> Keys:
+    def hash_rows(self) -> RowHashes:
         """Hash each row's values, regardless of their dtypes and of the order of the columns."""
         factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
         hashes = np.zeros(len(self._frame), np.uint64)  # A missing value adds nothing.
+        for j in self.list_columns(CATEGORY):
+            categories = self.read_categories(j)
+            hashes += np.append(categories.keys * factors[j], np.uint64(0)).take(categories.codes)
+        of_categories = scramble(~hashes)
         for tile, values in self.read_numbers():
             with np.errstate(over="ignore"):  # Rounding hides last bits that a source may change.
                 bits = values.astype(np.float32).view(np.uint32) * ~np.isnan(values)
             hashes += (bits * factors[tile, None]).sum(axis=0)
-        for j in self.list_columns(CATEGORY):
-            categories = self.read_categories(j)
-            hashes += np.append(categories.keys * factors[j], np.uint64(0)).take(categories.codes)
         for j in self.list_columns(TIME):
             times = read_times(self.read_series(j), None)
             hashes += times.view(np.uint64) * ~np.isnat(times) * factors[j]
-        return scramble(hashes)
+        return RowHashes(of_categories, scramble(hashes))

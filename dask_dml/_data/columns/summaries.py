@@ -201,6 +201,7 @@ class TableSummary:
 
     - ``partitions``: the length of each partition.
     - ``complete``: for each partition, the number of rows that have no missing value.
+    - ``checksums``: the `RowHashes.checksum` of each partition whose rows were grouped by values.
     - ``names``, ``types``, ``n_missing``: one entry for each column.
     - ``numeric``, ``non_numeric``: the statistics, which `columns` presents column by column.
     - ``ranks``: the random sort key of each sampled row. Every row of the table gets such a key,
@@ -212,6 +213,7 @@ class TableSummary:
     options: SummaryOptions
     partitions: tuple[int, ...]
     complete: tuple[int, ...]
+    checksums: frozenset[tuple[int, int]]
     names: tuple[str, ...]
     types: NDArray[np.object_]
     n_missing: NDArray[np.int64]
@@ -251,6 +253,7 @@ class TableSummary:
             self,
             partitions=self.partitions + other.partitions,
             complete=self.complete + other.complete,
+            checksums=self.checksums | other.checksums,
             types=types,
             n_missing=self.n_missing + other.n_missing,
             numeric=self.numeric.merge(other.numeric, kept, self.options.count_limit),

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
+from itertools import accumulate, groupby, pairwise
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
@@ -249,15 +249,21 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
     reader = FrameReader(frame)
     names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
+    partitions = [slice(*ends) for ends in pairwise(accumulate(lengths, initial=0))]
     ranks = rank_rows(np.concatenate([_number_rows(p.frame.index, p.number) for p in batch]))
     sampled = draw_rows(ranks, len(names), options)
 
     target = None
+    checksums = frozenset[tuple[int, int]]()
     sampled_rows = None
     if targets := [part.y for part in batch if part.y is not None]:
         y = np.concatenate([*filter(len, targets)] or targets)  # An empty one may have any dtype.
-        given = [part.groups for part in batch if part.groups is not None]
-        groups = np.concatenate(given) if given else target_sums.group_by_values(reader.hash_rows())
+        if given := [part.groups for part in batch if part.groups is not None]:
+            groups = np.concatenate(given)
+        else:
+            hashes = reader.hash_rows()
+            groups = target_sums.group_by_values(hashes.of_values)
+            checksums = frozenset(map(hashes.checksum, partitions))
         target = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
             sampled_rows = frame.iloc[sampled].set_axis(y[sampled])
@@ -286,11 +292,11 @@ def _summarise_batch(batch: Sequence[_Partition], options: SummaryOptions) -> Ta
             reader.release(j)
     evict_rare_categories(non_numeric, options)
 
-    are_complete = np.split(is_complete, np.cumsum(lengths[:-1], dtype=np.intp))
     return TableSummary(
         options=options,
         partitions=lengths,
-        complete=tuple(int(np.count_nonzero(each)) for each in are_complete),
+        complete=tuple(int(np.count_nonzero(is_complete[rows])) for rows in partitions),
+        checksums=checksums,
         names=names,
         types=np.where(n_missing == len(frame), "", reader.types),
         n_missing=n_missing,

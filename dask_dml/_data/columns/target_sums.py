@@ -278,7 +278,7 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     labels = pd.factorize(plain_values(y, "y").ravel(), sort=True)[0]
     check_target_length(len(part), labels, number)
     # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
-    order = np.lexsort((FrameReader(part).hash_rows(), labels))
+    order = np.lexsort((FrameReader(part).hash_rows().of_values, labels))
     random = np.random.default_rng(number)
     random.shuffle(order)
     order = order[np.argsort(labels[order], kind="stable")]
