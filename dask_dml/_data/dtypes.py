@@ -599,7 +599,8 @@ def look_up_names(
         is_unknown = at.is_null()
         respelled = compute.index_in(plain_names(names.filter(is_unknown)), known)
         at = compute.replace_with_mask(at, is_unknown, respelled)
-    return np.array([*codes.values(), other], np.int32).take(at.fill_null(-1).to_numpy())
+    positions: NDArray[np.int32] = at.fill_null(-1).to_numpy()
+    return np.array([*codes.values(), other], np.int32)[positions]
 
 
 def is_missing_value(value: Any) -> bool:

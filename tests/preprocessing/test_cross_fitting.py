@@ -11,6 +11,7 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import make_pipeline, make_union
 
+from dask_dml._data.columns import high_cardinality
 from dask_dml._data.conversion import compute_columns
 from dask_dml._matrix.operations import as_dense
 from dask_dml.compose import make_column_transformer
@@ -22,6 +23,12 @@ from dask_dml.wrappers import ParallelPostFit
 
 N_ROWS = 6000
 COLUMNS = ["user", "shop", "row"]
+
+
+@pytest.fixture(autouse=True)
+def _keep_means_without_effect(monkeypatch):
+    """Trees would get a constant for these users, in which no leak could show."""
+    monkeypatch.setattr(high_cardinality, "differ_significantly", lambda moments: True)
 
 
 @pytest.fixture(scope="module")

@@ -75,7 +75,7 @@ def test_fit_transform_hides_a_rows_own_target_but_not_the_others(columns):
     hidden = vectorizer.fit_transform(frame[columns], frame["noise"])
     assert len(reads) == (4 if "x" in columns else 8)
     assert abs(np.corrcoef(hidden.compute().iloc[:, 0], noise)[0, 1]) < 0.06
-    assert np.corrcoef(vectorizer.transform(X).iloc[:, 0], noise)[0, 1] > 0.25
+    assert np.corrcoef(vectorizer.transform(X).numbers[:, 0], noise)[0, 1] > 0.25
     features = TableVectorizer(for_trees=True).fit_transform(X[columns], y)
     assert np.corrcoef(features["customer.target_mean"], y)[0, 1] > 0.85
 

@@ -123,7 +123,7 @@ class CategoryCounts:
     def locate(self, names: Iterable[str]) -> NDArray[np.intp]:
         """Return the positions of those of the names that are counted."""
         at = locate_keys(self.keys, hash_names(pa.array([*names], pa.large_string())))
-        return at[at != ABSENT]
+        return at.compress(at != ABSENT)
 
     def count_rows(self, names: Iterable[str]) -> int:
         """Return the number of rows that have one of the names."""

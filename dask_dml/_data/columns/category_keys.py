@@ -9,7 +9,7 @@ function must never change.
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,9 +31,10 @@ _PIECE_BYTES = 2**16
 
 def scramble(bits: Bits) -> Bits:
     """Apply the output function of SplitMix64 (Steele et al., 2014)."""
-    bits = (bits ^ bits >> 30) * 0xBF58476D1CE4E5B9 & _ALL_BITS
-    bits = (bits ^ bits >> 27) * 0x94D049BB133111EB & _ALL_BITS
-    return bits ^ bits >> 31
+    mixed: Any = (bits ^ bits >> 30) * 0xBF58476D1CE4E5B9 & _ALL_BITS
+    mixed = (mixed ^ mixed >> 27) * 0x94D049BB133111EB & _ALL_BITS
+    scrambled: Bits = mixed ^ mixed >> 31
+    return scrambled
 
 
 def hash_name(name: str) -> int:

@@ -229,8 +229,9 @@ class TableSummary:
 
     def __sizeof__(self) -> int:
         """Return the memory, by which Dask decides what to spill and how much to fetch."""
-        parts = (self.types, self.n_missing, self.ranks, self.numeric, *self.non_numeric.values())
-        return int(sum(part.nbytes for part in parts) + sizeof((self.names, self.sampled_rows)))
+        others = (self.names, self.types, self.n_missing, self.ranks, self.sampled_rows)
+        non_numeric_bytes = sum(column.nbytes for column in self.non_numeric.values())
+        return self.numeric.nbytes + non_numeric_bytes + int(sum(map(sizeof, others)))
 
     def __add__(self, other: TableSummary) -> TableSummary:
         ranks = np.concatenate([self.ranks, other.ranks])

@@ -112,7 +112,7 @@ class SurrogateSample(pd.DataFrame):
             is_counted[part.positions] = part.is_counted
         surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
         surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
-        surrogate.is_counted = pd.Series(is_counted, names)
+        surrogate.is_counted = pd.Series(is_counted, names).astype(bool)
         surrogate.n_sampled = columns[0].sample.shape[1]
         surrogate.n_rows = n_rows
         surrogate.targets = {}

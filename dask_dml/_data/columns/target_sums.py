@@ -74,7 +74,7 @@ class TargetSums:
     @property
     def set_nbytes(self) -> NDArray[np.int64]:
         """The part of `nbytes` that each set takes."""
-        return np.diff(self.matrix.indptr).astype(np.int64) * self._sum_nbytes + _INDEX_BYTES
+        return np.asarray(np.diff(self.matrix.indptr), np.int64) * self._sum_nbytes + _INDEX_BYTES
 
     @property
     def _sum_nbytes(self) -> int:
@@ -94,7 +94,7 @@ class TargetSums:
 
     @cached_property
     def _by_column(self) -> scipy.sparse.csc_array:
-        return self.matrix.tocsc()
+        return scipy.sparse.csc_array(self.matrix)
 
     def spread(self, positions: NDArray[np.intp], n_sets: int) -> TargetSums:
         """Move the sets to increasing ``positions`` among ``n_sets``; the others are empty."""

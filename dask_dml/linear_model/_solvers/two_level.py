@@ -117,7 +117,7 @@ def build_preconditioner(
     destinations = _select_coarse_features(problem, groups)
     kept = np.flatnonzero(destinations != NO_COLUMN)
     shape = int(destinations.max()) + 1, len(destinations)
-    merge = scipy.sparse.csr_array((np.ones(len(kept)), (destinations[kept], kept)), shape)
+    merge: Csr = scipy.sparse.csr_array((np.ones(len(kept)), (destinations[kept], kept)), shape)
     center = merge @ problem.center
     if problem.fit_intercept:
         merge = scipy.sparse.block_diag([merge, np.ones((1, 1))], format="csr")
@@ -150,7 +150,7 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     # By the Cauchy-Schwarz inequality, a feature is nonzero in at least this fraction of the rows.
     mean_squares = summary.variance + summary.mean**2
     frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
-    coverage = np.bincount(groups, frequencies)
+    coverage = np.asarray(np.bincount(groups, frequencies), np.float64)
     merged = _select_largest(coverage, _MAX_GROUPS)
     merged = merged[coverage[merged] >= _MIN_COVERAGE]
 
@@ -182,7 +182,7 @@ def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.in
     squares = summary.feature_moments.sum_of_squares(problem.center)
     np.maximum.at(expected, destinations[columns], squares[columns])
     missing = expected - np.diagonal(gram)
-    return gram + np.diag(np.where(missing > 0.5 * expected, missing, 0.0))
+    return np.asarray(gram + np.diag(np.where(missing > 0.5 * expected, missing, 0.0)))
 
 
 def _select_largest(values: Array, count: int) -> NDArray[np.intp]:
