@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from pyarrow import compute
 
 from dask_dml._data.columns.category_keys import ABSENT, Keys, hash_names, locate_keys
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.sizes import SizedByAttributes
 
 Values: TypeAlias = "pa.LargeStringArray | NDArray[Any]"
@@ -84,7 +85,7 @@ class PartialCounts(SizedByAttributes):
     def finish(self) -> ValueCounts:
         """Return the total counts, with the values in the order of Python's `sorted`."""
         values, order, starts = _group([part.values for part in self.parts])
-        pa.default_memory_pool().release_unused()  # Otherwise Dask pauses small workers.
+        release_arrow_memory()
         totals = [
             _narrow(np.add.reduceat(np.concatenate(counts)[order], starts, dtype=np.int64))
             for counts in zip(*(part.counts for part in self.parts), strict=True)
@@ -106,7 +107,7 @@ def _group(parts: Sequence[Values]) -> tuple[Values, NDArray[np.intp], NDArray[n
     else:
         order = np.argsort(values, kind="stable")
         not_equal = np.not_equal
-    pa.default_memory_pool().release_unused()
+    release_arrow_memory()
     is_first = np.ones(len(values), bool)
     for start in range(1, len(values), _COMPARED_VALUES):
         stop = start + _COMPARED_VALUES

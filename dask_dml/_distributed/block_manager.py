@@ -48,7 +48,7 @@ from dask_dml._data.block_source import (
 from dask_dml._data.cache.fit_cache import get_problem
 from dask_dml._data.parties.sealed import PartyGraph
 from dask_dml._distributed.rpc import BlockKeys
-from dask_dml._distributed.streaming import StreamContext, StreamReaders, release_read_buffers
+from dask_dml._distributed.streaming import StreamContext, StreamReaders
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.block_stream import BlockStream
 from dask_dml._engine.query import (
@@ -61,6 +61,7 @@ from dask_dml._engine.query import (
 )
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._supervision.client import wait_for_futures
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import ClusterError
 
 if TYPE_CHECKING:
@@ -717,7 +718,7 @@ def _evaluate_shard(
     except StaleBlockError:
         return None
     if context.get_store is not None or any(map(callable, held.values())):
-        release_read_buffers()
+        release_arrow_memory()
     if query.is_kept_on_worker:
         return result
     return replace(result, cache_problem=get_problem(context.get_store))

@@ -6,7 +6,6 @@ If the file turns out to be missing or damaged, the task is repeated with the gr
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
@@ -87,15 +86,6 @@ class StreamReaders:
 
 def _report_miss() -> NoReturn:
     raise StaleBlockError
-
-
-def release_read_buffers() -> None:
-    """Free the memory that Arrow keeps after it has decoded files, which can be 100 MB."""
-    if "pyarrow" in sys.modules:
-        import pyarrow as pa
-
-        pa.allocate_buffer(1)  # Its allocator ignores a thread that has never allocated.
-        pa.default_memory_pool().release_unused()
 
 
 class StreamContext(NamedTuple):

@@ -68,3 +68,15 @@ def _memory_groups(root: Path) -> Iterator[tuple[int, int]]:
             yield limit_bytes, used_bytes - cached_bytes
         if group == top:
             break
+
+
+def release_arrow_memory() -> None:
+    """Free the memory that Arrow keeps after it has decoded files, which can be 100 MB.
+
+    Otherwise Dask pauses or kills workers that have little memory.
+    """
+    if "pyarrow" in sys.modules:
+        import pyarrow as pa
+
+        pa.allocate_buffer(1)  # Its allocator ignores a thread that has never allocated.
+        pa.default_memory_pool().release_unused()

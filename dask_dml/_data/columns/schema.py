@@ -38,7 +38,6 @@ from dask_dml._data.columns.encoders import (
 from dask_dml._data.columns.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._data.columns.select_encoder import EncoderChoice
 from dask_dml._data.columns.summaries import ColumnSummary, TableSummary
-from dask_dml._data.columns.summarise import release_unused_memory
 from dask_dml._data.compute import run, sent_once_if_large
 from dask_dml._data.dask_frames import (
     EncodedRows,
@@ -56,6 +55,7 @@ from dask_dml._data.parse_warnings import (
     warn_of_columns,
 )
 from dask_dml._matrix.categorical import coded_row_nbytes
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
 
 # A column that has no usable value in a whole batch is reported, unless this could happen by chance
@@ -444,7 +444,7 @@ def _encode_partition(
     check: BatchCheck | None = None,
     collected: PartitionFindings | None = None,
 ) -> Any:
-    release_unused_memory()
+    release_arrow_memory()
     position, findings = part.attrs.get(_NUMBER), dict[str, Any]()
     if check is None or collected is None or position is None:
         rows = encoder.encode(part, None)

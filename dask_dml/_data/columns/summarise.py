@@ -50,6 +50,7 @@ from dask_dml._data.dtypes import (
     type_of,
 )
 from dask_dml._matrix.sampling import rank_rows
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
 
 _BATCH_BYTES = 2**24
@@ -86,14 +87,6 @@ class _Unfinished(Protocol):
 def finish(total: object) -> object:
     """Do the work that a sum of summaries has put off, if any."""
     return total.finish() if isinstance(total, _Unfinished) else total
-
-
-def release_unused_memory() -> None:
-    """Release the memory that PyArrow's pool retains after reading earlier Parquet partitions.
-
-    Otherwise Dask pauses or kills workers that have little memory.
-    """
-    pa.default_memory_pool().release_unused()
 
 
 def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
@@ -136,7 +129,7 @@ class PartialSummary:
 
     def __add__(self, other: PartialSummary) -> PartialSummary:
         if other.done is not None:
-            release_unused_memory()
+            release_arrow_memory()
             return replace(other, done=self.finish() + other.done)
         waiting = self.waiting + other.waiting
         total = replace(self, waiting=waiting)
@@ -148,7 +141,7 @@ class PartialSummary:
         """Return the summary of all the partitions."""
         total = self.done
         for _, batch in groupby(self.waiting, self._describe_types):
-            release_unused_memory()
+            release_arrow_memory()
             summary = _summarise_batch([*batch], self.options)
             total = summary if total is None else total + summary
         assert total is not None
