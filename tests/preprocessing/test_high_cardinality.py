@@ -23,6 +23,7 @@ SPELLINGS = {
     "long": lambda ids: ids.map(("https://example.org/" + "x" * 80 + "/{}").format),
     "street": lambda ids: ids.map("{} Upper Main Street".format),
     "postcode": lambda ids: ids.map("{:05}".format),
+    "digits": lambda ids: (ids + 2**60).astype("str"),
     "cast": lambda ids: (ids + 2**60).astype("category"),
 }
 

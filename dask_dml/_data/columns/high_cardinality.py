@@ -127,10 +127,12 @@ def fit_target_means(
     kept, keys = _arrange(counts, kept)
 
     prior_only = len(kept)
-    destinations = np.full(len(counts) + 2, prior_only + 1)
-    destinations[np.append(included, len(counts))] = prior_only
+    ignored = prior_only + 1
+    uncounted = len(counts)  # see `CategoryCounts.target`
+    destinations = np.full(counts.target.matrix.shape[0], ignored)
+    destinations[np.append(included, uncounted)] = prior_only
     destinations[kept] = np.arange(len(kept))
-    sums = counts.target.pool(destinations, prior_only + 2).take(np.arange(prior_only + 1))
+    sums = counts.target.pool(destinations, ignored + 1).take(np.arange(ignored))
     statistics = [f"share of {category_name(label)}" for label in labels]
     features = _name_features(column, statistics if len(labels) > 1 else ["target mean"], for_trees)
     return TargetMeans(features, keys, sums, labels, smoothing, for_trees), _pack_names(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -149,9 +150,17 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     form = parse_text.DURATION if column.type == "durations" else form
     numbers = table.numbers(name, form)
     unread = _describe_unparsed(column, table.n_rows, n_given, numbers.n_finite, form)
-    if unread is not None and numbers.minimum < numbers.maximum:
+    if unread is not None and numbers.minimum < numbers.maximum and not _has_long_digits(column):
         return _choose_number(name, table, numbers, form, unread, options)
     return _choose_categories(name, column, table.n_rows, options)
+
+
+def _has_long_digits(column: ColumnSummary) -> bool:
+    """Whether most of a column's text is integers that a float would round, and so are ids."""
+    patterns = column.text.patterns.items()
+    digits = ((pattern.removeprefix("-"), n_rows) for pattern, n_rows in patterns)
+    n_long = sum(n for text, n in digits if text.isdecimal() and len(text) > sys.float_info.dig)
+    return n_long > 0 and 2 * n_long > column.text.n_known
 
 
 def _select_time_format(column: ColumnSummary) -> str:
@@ -445,25 +454,26 @@ def _choose_categories(
     ]
     n_other = n_known - sum(common[each] for each in kept)
     has_words = _count_rare_words(counts, kept) >= _FREE_TEXT_WORDS
-    are_distinct = counts.n_distinct - len(kept) >= 0.8 * n_other
+    n_rare = counts.n_distinct - len(kept)
+    are_distinct = n_rare >= 0.8 * n_other
     has_free_text = has_words and are_distinct and n_other >= _FREE_TEXT_FRACTION * n_known
     if options.text == "hash" and (has_free_text or (has_words and 2 * n_other > n_known)):
         return EncoderChoice(
             name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
         )
-    n_rare = counts.n_distinct - len(kept)
+    do_rare_repeat = n_rare < _NEARLY_UNIQUE * n_other
     is_covered = n_known - n_other >= _MIN_COVERAGE * n_known
-    if not (is_covered or column.is_categorical) and n_rare >= _NEARLY_UNIQUE * n_other:
+    if not (is_covered or do_rare_repeat or column.is_categorical):
         id_reason = f"an id: nearly every row has its own value, such as {example!r}"
         text_reason = "free text; text='hash' turns its words into features"
         return EncoderChoice(name, None, text_reason if has_words else id_reason)
     unread = f"{n_other:,} of {n_rows:,} rows have free text, whose words are not used"
     unread = f"{unread}; text='hash' turns them into features" if has_free_text else ""
-    are_rare_repeated = n_rare < _NEARLY_UNIQUE * n_other
-    n_repeated = len(kept) + (n_rare if are_rare_repeated else 0)
-    has_many_rare = n_repeated - len(kept) >= _MANY_RARE and n_other >= _RARE_FRACTION * n_known
+    n_usable_rare = n_rare if do_rare_repeat else 0
+    has_many = len(kept) + n_usable_rare > _MANY_CATEGORIES
+    is_mostly_rare = n_usable_rare >= _MANY_RARE and n_other >= _RARE_FRACTION * n_known
     frequent = {each: common[each] for each in kept}
-    if n_repeated > _MANY_CATEGORIES or has_many_rare or not is_covered:
+    if has_many or is_mostly_rare or not is_covered:
         choice = _choose_high_cardinality(name, column, n_known, frequent, options)
     else:
         choice = _choose_one_hot(name, column, n_known, frequent)
@@ -527,7 +537,7 @@ def _choose_high_cardinality(
     )
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
-    if not len(table.keys):
+    if has_target and not len(table.keys):
         reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
     return EncoderChoice(name, encoder, reason, table_names=names, target_means=means)

@@ -131,11 +131,13 @@ class PartialSummary:
         if other.done is not None:
             release_arrow_memory()
             return replace(other, done=self.finish() + other.done)
-        waiting = self.waiting + other.waiting
-        total = replace(self, waiting=waiting)
-        if sum(part.nbytes for part in waiting) < _BATCH_BYTES:
-            return total
-        return PartialSummary(self.options, total.finish())
+        return replace(self, waiting=self.waiting + other.waiting).flush_if_full()
+
+    def flush_if_full(self) -> PartialSummary:
+        """Summarise the waiting partitions if they make a batch."""
+        if sum(part.nbytes for part in self.waiting) < _BATCH_BYTES:
+            return self
+        return PartialSummary(self.options, self.finish())
 
     def finish(self) -> TableSummary:
         """Return the summary of all the partitions."""
@@ -183,7 +185,7 @@ def summarise_partition(
         target_sums.check_target_length(len(frame), y, number)
     dtypes = frame.dtypes.tolist()
     part = _Partition(frame, number, y, groups, dtypes, _estimate_nbytes(frame, dtypes))
-    return PartialSummary(options, None) + PartialSummary(options, None, (part,))
+    return PartialSummary(options, None, (part,)).flush_if_full()
 
 
 def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
