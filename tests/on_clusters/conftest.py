@@ -188,6 +188,13 @@ def quiet(client: Client) -> Iterator[list[str]]:
 
 
 @pytest.fixture
+def no_disk() -> Iterator[None]:
+    """Turn the disk cache off, so that streamed blocks are read from their source in each round."""
+    with dask.config.set({"dml.cache.limit": 0}):
+        yield
+
+
+@pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cut arrays of this process into blocks of 128 rows."""
 

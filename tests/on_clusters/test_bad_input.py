@@ -193,6 +193,7 @@ def test_an_exception_in_a_block(client, problem):
     assert isinstance(error.__cause__, ZeroDivisionError)
 
 
+@pytest.mark.usefixtures("no_disk")
 def test_an_exception_in_a_later_round(client, problem, descent, on_round, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.executor.RESIDENT_FRACTION", 0.0)
     gone = ClusterEvent(f"gone-{uuid.uuid4()}", client)

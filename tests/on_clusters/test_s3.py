@@ -61,6 +61,7 @@ def bucket(server, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("spawned_workers")
+@pytest.mark.usefixtures("no_disk")
 def test_a_fit_from_a_bucket(bucket, server, problem, local, same_bits, on_round, monkeypatch):
     url, environment = bucket
     store = f"{url}/rows.zarr"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import uuid
 from collections import Counter
 
-import dask
 import dask.array as da
 import numpy as np
 import pytest
@@ -40,12 +39,6 @@ def test_the_same_bits_as_from_memory(client, problem, local, same_bits, tmp_pat
         store = tmp_path / "rows.zarr"
         model.fit(dml.write_dataset(store, problem.X, y, chunks=(128, 6), sample_weight=weight))
     same_bits(model, expected)
-
-
-@pytest.fixture
-def no_disk():
-    with dask.config.set({"dml.cache.limit": 0}):
-        yield
 
 
 @pytest.fixture
