@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import psutil
 from distributed import Future, get_worker
 
 from dask_dml._compat.distributed import get_pause_bytes
-from dask_dml._data.block_source import BlockLoader, DaskSource, GraphLoader, slice_loader
+from dask_dml._data.block_source import BlockLoader, DaskSource, GraphLoader, RawBlock, slice_loader
 from dask_dml._data.cache.fit_cache import FitCache, GetStore
 from dask_dml._data.cache.loaders import CachedLoader
 from dask_dml._data.shared_tasks import is_worth_sharing, select_shared_tasks
@@ -22,6 +23,8 @@ from dask_dml._engine.query import StaleBlockError
 
 # A worker keeps no further states above this fraction of the memory at which Dask would pause it.
 _STATE_FRACTION = 0.95
+# Above this fraction of it, a worker drops its states before it reads from the source.
+_READING_FRACTION = 0.75
 
 
 class StreamReaders:
@@ -80,8 +83,21 @@ class StreamReaders:
     def _wrap(self, number: int, load_chunk: BlockLoader) -> BlockLoader:
         cut = self._cuts[number]
         if self._cache is not None:
-            load_chunk = CachedLoader(load_chunk, self._cache.open(), cut.chunk)
+            get_store = self._cache.open()
+            read_source = partial(_make_room_and_load, load_chunk, get_store)
+            load_chunk = CachedLoader(read_source, get_store, cut.chunk)
         return slice_loader(load_chunk, cut)
+
+
+def _make_room_and_load(load: BlockLoader, get_store: GetStore) -> RawBlock:
+    """Read from the source, which takes much more memory than reading from the cache."""
+    if not _is_memory_below(_READING_FRACTION):
+        get_store().states.clear()
+    return load()
+
+
+def _is_memory_below(pause_fraction: float) -> bool:
+    return psutil.Process().memory_info().rss < pause_fraction * get_pause_bytes(get_worker())
 
 
 def _report_miss() -> NoReturn:
@@ -108,7 +124,5 @@ class StreamContext(NamedTuple):
 
     def has_room(self) -> bool:
         """Whether this worker should keep one more state, which Dask could not spill to disk."""
-        worker = get_worker()
-        is_standing_in = worker.address != self.worker
-        max_bytes = _STATE_FRACTION * get_pause_bytes(worker)
-        return not is_standing_in and psutil.Process().memory_info().rss < max_bytes
+        is_standing_in = get_worker().address != self.worker
+        return not is_standing_in and _is_memory_below(_STATE_FRACTION)
