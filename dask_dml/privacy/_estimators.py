@@ -145,7 +145,10 @@ class PrivateModel(Storable):
         with open_scope(self), track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
             source, run_id = X._open(schema, runtime._client()), call.history.run_id
-            with closing(runtime.executor(source, run_id)) as executor:
+            with (
+                closing(runtime._create_cache(source)) as cache,
+                closing(runtime.executor(source, run_id, cache=cache)) as executor,
+            ):
                 # We charge only now, so that a missing column or cluster costs nothing.
                 fit = X._ledger.charge(description, rho)
                 self._solve(X, fit, Gate(executor, X._ledger, fit.number), run_id, call.callbacks)
