@@ -271,18 +271,18 @@ class GraphLoader:
         return GraphLoader(dict(cull(self.graph, [*self.keys])[0]), self.keys)
 
     def without(self, shared: GraphLoader) -> GraphLoader:
-        """Return a loader that needs the result of ``shared.compute()`` as its ``inputs``."""
+        """Return a loader that needs the result of ``shared.run_tasks()`` as its ``inputs``."""
         own = {key: task for key, task in self.graph.items() if key not in shared.graph}
         return GraphLoader(own, self.keys, shared.keys)
 
-    def compute(self) -> Sequence[Any]:
+    def run_tasks(self) -> Sequence[Any]:
         """Return the values of the keys."""
         pairs = zip(self.input_keys, self.inputs, strict=True)
         inputs = {key: DataNode(key, value) for key, value in pairs}
         return tuple(dask.get({**self.graph, **inputs}, [*self.keys]))
 
     def __call__(self) -> RawBlock:
-        return make_raw_block(self.compute())
+        return make_raw_block(self.run_tasks())
 
 
 def fetch_block(parts: Sequence[Delayed]) -> RawBlock:

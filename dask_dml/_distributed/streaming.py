@@ -52,7 +52,7 @@ class StreamReaders:
         if self._shared is None:
             return self.get_standalone(number)
         if self._shared_results is None or self._shared_results.status == "error":
-            self._shared_results = persist(self._shared.compute)
+            self._shared_results = persist(self._shared.run_tasks)
         self._being_read.add(number)
         own = self._whole_graphs[self._cuts[number].chunk].without(self._shared)
         return self._wrap(number, replace(own, inputs=self._shared_results))

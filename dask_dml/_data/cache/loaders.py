@@ -111,12 +111,12 @@ class _TeedChunk:
     def read_first(self, *inputs: object) -> Sequence[Any]:
         store = self.get_store()
         if (values := store.read(self.name)) is None:
-            values = replace(self.loader, inputs=inputs).compute()
+            values = replace(self.loader, inputs=inputs).run_tasks()
             store.hold(self.name, values)
         return values
 
     def read_last(self, *inputs: object) -> Sequence[Any]:
-        return self.get_store().take(self.name) or replace(self.loader, inputs=inputs).compute()
+        return self.get_store().take(self.name) or replace(self.loader, inputs=inputs).run_tasks()
 
 
 def _select_item(tasks: dict[Any, Any], name: str, index: int, like: da.Array) -> da.Array:
