@@ -93,6 +93,7 @@ class Counting:
 
     feature_names = NAMES
     row_chunks = CHUNKS
+    state_row_bytes = 0
     block_nbytes = tuple(8.0 * P * n for n in CHUNKS)
 
     @property

@@ -101,7 +101,7 @@ def test_lazy_tables_and_files_give_the_same_model(orders, model, tmp_path):
         assert abs(same.predict_proba(X) - expected).mean() < tolerance
 
 
-def test_partitions_are_read_to_learn_the_table_and_the_bins_and_to_fit():
+def test_partitions_are_read_once_to_learn_the_table_and_once_to_fit():
     read = []
     rng = np.random.default_rng()
 
@@ -114,7 +114,7 @@ def test_partitions_are_read_to_learn_the_table_and_the_bins_and_to_fit():
     frame = dd.from_map(part, range(3), meta=meta)
     trees = HistGradientBoostingClassifier(max_iter=5)
     model = make_pipeline(TableVectorizer(for_trees=True), trees).fit(frame[["x", "c"]], frame["y"])
-    assert sorted(read) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    assert sorted(read) == [0, 0, 1, 1, 2, 2]
     # Rows of X with the targets of others would give 0.5.
     other = part(0)
     assert model.score(other[["x", "c"]], other["y"]) > 0.9

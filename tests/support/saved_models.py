@@ -44,6 +44,7 @@ TABLE = pd.DataFrame(
         "note": np.array(["very good", "not good", "very late", "late"])[ROW % 4],
     }
 )
+CUSTOMERS = TABLE[["km"]].assign(customer=[f"customer {row % 57}" for row in ROW])
 COLUMNS = make_column_transformer(
     (make_pipeline(SimpleImputer(), StandardScaler()), ["amount"]),
     (MinMaxScaler(), ["km"]),
@@ -66,6 +67,7 @@ MODELS = {
     "pca": (PCA(2), X, None, "transform"),
     "bayes": (GaussianNB(), X, LABELS, "predict_proba"),
     "table": (make_pipeline(TableVectorizer(), Ridge()), TABLE, Y, "predict"),
+    "ids": (make_pipeline(TableVectorizer(min_frequency=3), Ridge()), CUSTOMERS, Y, "predict"),
     "columns": (make_pipeline(COLUMNS, Ridge()), TABLE, Y, "predict"),
     "slices": (Ridge(), X, Y, "predict"),
 }

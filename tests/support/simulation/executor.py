@@ -15,6 +15,7 @@ import numpy as np
 
 from dask_dml._asynchronous.runner import PeerResult, TrainingQuery
 from dask_dml._data.block_source import Source
+from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, RoundResult
 from dask_dml._supervision.fault_events import FaultEvent
@@ -63,8 +64,8 @@ class Machines:
 class SimulatedExecutor(LocalExecutor):
     """Evaluates blocks in this process."""
 
-    def __init__(self, machines: Machines, source: Source) -> None:
-        super().__init__(source)
+    def __init__(self, machines: Machines, source: Source, cache: FitCache | None = None) -> None:
+        super().__init__(source, cache=cache)
         self._machines = machines
         self._random = random.Random(machines.seed)
         n_workers = len(machines.block_s)
