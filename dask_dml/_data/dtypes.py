@@ -22,6 +22,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml._compat.pandas import column_arrays
 from dask_dml._data.columns import parse_text
 from dask_dml._data.columns.parse_text import BOOLEANS, ISO, NumberFormat, Times
 from dask_dml._matrix.operations import Csr
@@ -206,7 +207,14 @@ def as_pandas(values: Any) -> Any:
         import pandas as pd
 
         is_row = type(values) is dict and not any(map(np.ndim, values.values()))
-        return pd.DataFrame([values] if is_row else values)
+        rows = [values] if is_row else values
+        frame = pd.DataFrame(rows)
+        # pandas turns integers into floats if one is missing, which would change long ids.
+        for j, array in enumerate(column_arrays(frame) if len(frame) > 1 else ()):
+            is_float = array.dtype == np.float64
+            if is_float and np.isnan(array).any() and (np.abs(array) >= 2**53).any():
+                frame.isetitem(j, pd.DataFrame(rows, dtype=object).iloc[:, j].array)
+        return frame
     library = type(values).__module__.partition(".")[0]
     if library == "polars":
         return values.to_pandas(use_pyarrow_extension_array=True)

@@ -399,6 +399,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             pairs = choose_pairs(self._encoder, summary.sampled_rows, frequency)
             self._set_choices(self._choices, pairs)
         _warn_about_unused_data(self._choices)
+        _warn_about_shared_targets(target_means)
         if _has_names(X) and names is not None:
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
@@ -522,6 +523,15 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
         lost,
         "TableVectorizer does not use all of the table. Correct or drop these columns, or encode "
         "them yourself. `describe` shows how each column was encoded.",
+    )
+
+
+def _warn_about_shared_targets(target_means: Mapping[str, TargetMeans]) -> None:
+    columns = [name for name, means in target_means.items() if means.determines_target]
+    warn_of_columns(
+        dict.fromkeys(columns, "nearly all rows of a category have the same target"),
+        "The model will rely on these columns. Drop them if new rows will have new categories, as "
+        "with the id of an order whose lines share a label.",
     )
 
 

@@ -123,6 +123,43 @@ def test_only_nearly_unique_text_is_an_id(monkeypatch):
     assert "counts are estimates" in described.loc["twice", "reason"]
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")  # A fit that is this good is suspicious, too.
+@pytest.mark.parametrize("for_trees", [False, True])
+def test_a_model_survives_new_orders_whose_lines_share_a_label(for_trees):
+    rng = np.random.default_rng(0)
+    order = np.arange(16_000) // 10
+    size = rng.normal(size=1_600)
+    X = pd.DataFrame({"order": pd.Categorical(order), "x": rng.normal(size[order], 0.1)})
+    y = (2 * size + rng.logistic(size=1_600))[order] > 0
+    last = HistGradientBoostingClassifier() if for_trees else LogisticRegression()
+    model = make_pipeline(TableVectorizer(for_trees=for_trees), last)
+    without = log_loss(
+        y[12_000:], model.fit(X[["x"]][:12_000], y[:12_000]).predict_proba(X[12_000:])
+    )
+    with pytest.warns(UserWarning, match="'order': nearly all rows of a category have the same"):
+        model.fit(X[:12_000], y[:12_000])
+    assert log_loss(y[12_000:], model.predict_proba(X[12_000:])) < 1.1 * without
+
+
+def test_trees_keep_what_target_means_cannot_tell_or_say_so():
+    X, y = make_orders(n_rows=12_000, n_customers=300)
+    vectorizer = TableVectorizer(for_trees=True)
+    assert vectorizer.fit(X, y + 1.7e9).transform(X)["customer.target_mean"].nunique() == 300
+    many_classes = pd.qcut(y, 20).astype("str")
+    assert vectorizer.fit_transform(X, many_classes)["customer"].nunique() > 290
+    with pytest.warns(UserWarning, match="'customer': .* no more than chance.* min_frequency"):
+        vectorizer.fit(X, X["x"])
+
+
+def test_a_missing_id_does_not_round_the_others_in_a_list_of_dicts():
+    X, y = make_orders("cast")
+    vectorizer = TableVectorizer().fit(X, y)
+    rows = [{"customer": 2**60 + 1, "x": 0.0}, {"customer": None, "x": 0.0}]
+    expected = vectorizer.transform(rows[0]).toarray()
+    np.testing.assert_array_equal(vectorizer.transform(rows).toarray()[:1], expected)
+
+
 def test_frequent_categories_keep_their_names():
     X, y = make_orders()
     X.loc[::10, "customer"] = "guest"

@@ -39,6 +39,10 @@ _MIN_WEIGHT = 0.05
 _ALWAYS_KEPT = 10_000
 # A table has at most this many values for each fold, which limits it if there are many classes.
 _MAX_VALUES = 2**20
+# With less smoothing than this, the category explains over 95 % of the variance of the target.
+_DETERMINING_SMOOTHING = 0.05
+# Means that are this many times larger than their spread stay centred, or float32 would merge them.
+_MAX_OFFSET_RATIO = 1e3
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,24 +82,38 @@ class TargetMeans:
         sample = np.arange(min(len(self.keys), _ALWAYS_KEPT))  # The order of keys is random.
         return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
 
+    @property
+    def determines_target(self) -> bool:
+        """Whether the rows of a category nearly all share their target, like an order's lines."""
+        return min(self.smoothing) < _DETERMINING_SMOOTHING
+
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
         """Compute the means from the rows outside each fold; for None, from all rows."""
         values = np.zeros((len(folds), len(self.keys) + 2, len(self.labels)), np.float32)
         for j, (label, smooth) in enumerate(zip(self.labels, self.smoothing, strict=True)):
             moments = self.sums.compute_moments(label)
             means, prior = shrink_means(moments, smooth)
-            scale = (
-                1.0 if self.for_trees else _compute_scale(means[:-1] - prior, moments.weight[:-1])
-            )
+            spread = _compute_scale(means[:-1] - prior, moments.weight[:-1])
+            scale = 1.0 if self.for_trees else spread
             for i, fold in enumerate(folds):
                 outside = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
                 means, fold_prior = shrink_means(outside, smooth)
                 # A fold's prior is low where its own targets are high, so it must not show.
                 values[i, :-2, j] = (means[:-1] - fold_prior) / scale
+                if fold is not None and self.determines_target:
+                    # The model would learn nothing else, and fail on new categories. So each
+                    # category counts as unseen in one of the folds.
+                    values[i, np.flatnonzero(self.keys % N_FOLDS == fold), j] = 0.0
             if self.for_trees:
-                values[:, :, j] += prior
+                values[:, :, j] += prior if abs(prior) < _MAX_OFFSET_RATIO * spread else 0.0
                 values[:, MISSING_POSITION, j] = np.nan
         return CategoryTable(self.features, self.keys, values)
+
+
+def has_unencoded_classes(counts: CategoryCounts) -> bool:
+    """Whether the target has more classes than get a target mean."""
+    labels = None if counts.target is None else counts.target.labels
+    return labels is not None and len(labels) > MAX_CLASSES
 
 
 def measure_smoothing(counts: CategoryCounts) -> float:

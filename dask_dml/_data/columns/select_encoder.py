@@ -480,7 +480,7 @@ def _choose_categories(
     reason = _reason(choice.reason, {"missing": n_missing})
     if counts.n_uncounted:
         reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
-    return replace(choice, reason=reason, unread=unread)
+    return replace(choice, reason=reason, unread=unread or choice.unread)
 
 
 def _make_one_hot(
@@ -511,11 +511,12 @@ def _choose_high_cardinality(
 ) -> EncoderChoice:
     counts = column.categories
     has_target = counts.target is not None and counts.target.matrix.nnz > 0
+    n_candidates = len(frequent)
     if has_target and options.adapts_frequency:
-        # A coefficient for fewer rows would fit more noise than effect. Trees lose nothing by
+        # A coefficient for fewer rows would fit more noise than effect. Trees lose little by
         # splitting on the target mean, and overfit when they choose sets of many categories.
         min_rows = _DOMINANT_FRACTION * n_known
-        if not options.for_trees:
+        if not options.for_trees or high_cardinality.has_unencoded_classes(counts):
             min_rows = min(min_rows, high_cardinality.measure_smoothing(counts))
         frequent = {each: n_rows for each, n_rows in frequent.items() if n_rows >= min_rows}
     if sum(frequent.values()) == n_known:
@@ -537,10 +538,16 @@ def _choose_high_cardinality(
     )
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
+    unread = ""
     if has_target and not len(table.keys):
+        if len(frequent) < n_candidates:
+            unread = (
+                "its categories differ in their target by no more than chance, so trees cannot "
+                "tell them apart; set min_frequency if they matter together with other columns"
+            )
         reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
-    return EncoderChoice(name, encoder, reason, table_names=names, target_means=means)
+    return EncoderChoice(name, encoder, reason, unread, table_names=names, target_means=means)
 
 
 def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:

@@ -29,7 +29,7 @@ MAX_TARGET_CLASSES = 100
 _INDEX_BYTES = 4
 _ALL_GROUPS = np.ones(N_GROUPS, bool)
 # The limits of `estimate_smoothing`, and the value for which it weights the categories, in rows.
-_MIN_SMOOTHING = 0.1
+_MIN_SMOOTHING = 0.01
 _MAX_SMOOTHING = 1_000.0
 _TYPICAL_SMOOTHING = 20.0
 _SIGNIFICANT_ERRORS = 3.0
@@ -244,7 +244,9 @@ def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float
     deviations = moments.mean[has_pairs] - overall.mean
     covariances = deviations**2 - moments.scatter[has_pairs] / n_pairs
     weights = n_pairs / (n_rows + smooth) ** 2
-    correlation = np.average(covariances, weights=weights) / overall.variance
+    between = np.average(covariances, weights=weights)
+    within = moments.scatter[has_pairs].sum() / (n_rows - 1).sum()
+    correlation = between / (between + within) if between > 0.0 else 0.0
     error = np.sqrt(2.0 * np.sum(weights**2 / n_pairs)) / weights.sum()
     return float(correlation), float(error)
 
