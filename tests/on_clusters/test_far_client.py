@@ -116,8 +116,8 @@ def test_target_means_are_cross_fitted_near_the_workers(laptop):
     table = pd.DataFrame({"user": [f"u{each}" for each in rng.integers(1500, size=6000)]})
     table["y"] = rng.normal(size=len(table))
     rows = dd.from_pandas(table, npartitions=3)
-    features = TableVectorizer(for_trees=True).fit_transform(rows[["user"]], rows["y"]).compute()
-    assert abs(features["user.target_mean"].corr(table["y"])) < 0.06
+    features = TableVectorizer().fit_transform(rows[["user"]], rows["y"]).compute()
+    assert abs(features["user: target mean"].corr(table["y"])) < 0.06
     model = dml.submit(
         make_pipeline(TableVectorizer(), Ridge()), rows[["user"]], rows["y"]
     ).result()
