@@ -118,7 +118,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         Minimum number of samples that a category needs to get its own feature. The default grows
         with the square root of the number of samples, from 2 (for 100 samples) up to 50. In a
         column that has target means, it rises to at most 1 % of the samples, the more so the less
-        the categories differ in their target.
+        the categories differ in their target. For trees, it rises to 10 %.
     max_categories : int, default 1000
         Maximum number of categories per column that get their own feature. The rest are "other".
     text : {"drop", "hash"}, default "drop"

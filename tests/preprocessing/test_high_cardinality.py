@@ -162,7 +162,7 @@ def test_a_missing_id_does_not_round_the_others_in_a_list_of_dicts():
 
 def test_frequent_categories_keep_their_names():
     X, y = make_orders()
-    X.loc[::10, "customer"] = "guest"
+    X.loc[::5, "customer"] = "guest"
     vectorizer = TableVectorizer().fit(X, y)
     assert {"customer=guest", "customer: target mean"} <= {*vectorizer.get_feature_names_out()}
     assert "estimate" not in vectorizer.describe().loc["customer", "reason"]
@@ -183,7 +183,7 @@ def test_postcodes_may_lose_their_leading_zeros(n_rows):
 def test_target_means_are_exported_or_refused_by_name(for_trees, tmp_path, monkeypatch):
     duckdb = pytest.importorskip("duckdb")
     X, y = make_orders()
-    X.loc[::10, "customer"] = "guest"
+    X.loc[::5, "customer"] = "guest"
     X.loc[::17, "customer"] = None
     model = make_model(for_trees).fit(X[:2000], y[:2000])
     dml.export(model, tmp_path / "model.sql", dialect="duckdb", table="orders")
@@ -221,7 +221,7 @@ def test_an_id_without_effect_does_no_harm(for_trees, ids, order):
         model = make_pipeline(TableVectorizer(for_trees=for_trees), last)
         model.fit(train[columns], train["y"])
         losses.append(log_loss(test["y"], model.predict_proba(test)))
-    # Trees still get the most frequent ids of "zipf" by name, and sessions do tell the time. Like
-    # any weak feature, these move the loss about as much as another order of the rows does.
-    is_seen_by_trees = for_trees and ids in ("zipf", "sessions")
+    # Sessions do tell the time, so trees get their means. Like any weak feature, these move the
+    # loss about as much as another order of the rows does.
+    is_seen_by_trees = for_trees and ids == "sessions"
     assert losses[1] < (1.005 if is_seen_by_trees else 1.0005) * losses[0]

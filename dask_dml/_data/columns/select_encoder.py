@@ -61,6 +61,8 @@ _MANY_RARE = 50
 _RARE_FRACTION = 0.5
 # In such a column, a category with this fraction of the rows gets its own feature in any case.
 _DOMINANT_FRACTION = 0.01
+# Trees need a larger one, since they can single out a frequent category by its target mean.
+_DOMINANT_FRACTION_FOR_TREES = 0.1
 # A categorical column counts as free text if its rare values are mostly distinct, have several
 # words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
 # option, such a column is either hashed or reported in a warning.
@@ -513,11 +515,10 @@ def _choose_high_cardinality(
     has_target = counts.target is not None and counts.target.matrix.nnz > 0
     n_candidates = len(frequent)
     if has_target and options.adapts_frequency:
-        # A coefficient for fewer rows would fit more noise than effect. Trees lose little by
-        # splitting on the target mean, and overfit when they choose sets of many categories.
-        min_rows = _DOMINANT_FRACTION * n_known
-        if not options.for_trees or high_cardinality.has_unencoded_classes(counts):
-            min_rows = min(min_rows, high_cardinality.measure_smoothing(counts))
+        if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
+            min_rows = _DOMINANT_FRACTION_FOR_TREES * n_known
+        else:  # A feature for fewer rows than the smoothing would fit more noise than effect.
+            min_rows = min(_DOMINANT_FRACTION * n_known, high_cardinality.measure_smoothing(counts))
         frequent = {each: n_rows for each, n_rows in frequent.items() if n_rows >= min_rows}
     if sum(frequent.values()) == n_known:
         return _choose_one_hot(name, column, n_known, frequent)
