@@ -9,7 +9,7 @@ import dask
 import dask.array as da
 import numpy as np
 import pytest
-from distributed import Client, LocalCluster, Status
+from distributed import Adaptive, Client, LocalCluster, Status
 
 import dask_dml as dml
 from dask_dml._compat.distributed import restore_workers
@@ -111,10 +111,17 @@ def test_an_adaptive_cluster_is_asked_for_its_first_worker_by_every_job(until, t
     (tmp_path / "here").mkdir()
     dml.write_dataset(tmp_path / "here" / "rows.zarr", X, X[:, 0])
     expected = [job(X, tmp_path / "here") for job in jobs]
+
+    class AfterTheWarning(Adaptive):
+        """Otherwise a worker may arrive before the job has noticed that there is none."""
+
+        async def target(self):
+            return await super().target() if "has no workers" in caplog.text else 0
+
     with LocalCluster(n_workers=0, **IN_PROCESS) as cluster, Client(cluster):
-        cluster.adapt(minimum=0, maximum=1, interval="50ms", wait_count=1)
+        cluster.adapt(AfterTheWarning, minimum=0, maximum=1, interval="50ms", wait_count=1)
         for job, values in zip(jobs, expected, strict=True):
-            until(lambda: not cluster.scheduler.workers, "the cluster has shrunk")
+            until(lambda: not (cluster.plan or cluster.scheduler.workers), "the cluster has shrunk")
             caplog.clear()
             np.testing.assert_array_equal(job(X, tmp_path), values)
             assert "has no workers. Waiting for at most 300 s" in caplog.text, job.__name__
