@@ -20,7 +20,7 @@ from typing import Any
 import dask.dataframe as dd
 import numpy as np
 from dask._collections import new_collection
-from dask._task_spec import GraphNode
+from dask._task_spec import GraphNode, convert_legacy_graph, fuse_linear_task_spec
 from dask.dataframe.dask_expr._categorical import Categorize
 from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, Projection, are_co_aligned
 from dask.dataframe.dask_expr._merge import Merge
@@ -37,6 +37,7 @@ from dask.utils import get_default_shuffle_method
 # The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
 # takes seconds if it has thousands of columns.
 UNUSED_META = (None, object)
+_MANY_COLUMNS = 1_000
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
 # columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
 # pickled by value, which means that dask_dml need not be installed on the scheduler.
@@ -180,6 +181,10 @@ def map_to_delayed(
         call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
     ).optimize()
     tasks: Any = extract_tasks(mapped)
+    if len(frames[0].columns) > _MANY_COLUMNS:
+        # A frame that is made from an array would be a task's result. Dask measures that column
+        # by column, which keeps the worker from answering for seconds.
+        tasks = fuse_linear_task_spec(convert_legacy_graph(tasks), mapped.__dask_keys__())
     graph = HighLevelGraph({name: tasks}, {name: set()})
     return [Delayed(key, graph, layer=name) for key in mapped.__dask_keys__()]
 

@@ -14,6 +14,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import sklearn.preprocessing
+from dask.callbacks import Callback
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
@@ -140,3 +141,11 @@ def test_unknown_values_give_the_results_and_messages_of_scikit_learn(step):
         new = table.assign(**change)
         result = observe(ours.transform(dd.from_pandas(new, npartitions=1)).compute)
         np.testing.assert_equal(result, observe(lambda new=new: theirs.transform(new)))
+
+
+def test_no_task_returns_a_wide_frame_for_dask_to_measure():
+    results = []
+    with Callback(posttask=lambda key, result, *_: results.append(type(result))):
+        StandardScaler().fit(da.ones((6, 1_500), chunks=(2, -1)))
+    assert results
+    assert pd.DataFrame not in results
