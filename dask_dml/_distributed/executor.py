@@ -96,6 +96,10 @@ _REFRESH_S = 1.0
 # Each worker therefore gets at most n_rows / (_GRADIENT_ROWS * n_columns) tasks per round.
 _GRADIENT_ROWS = 5
 
+# The state of a streamed block cannot be sent. Another worker reads the source and replays the
+# training so far, at roughly this many bytes of the block per second.
+_REBUILD_BANDWIDTH = 5e6
+
 
 class ClusterExecutor(Executor):
     """Evaluates queries on a Dask cluster.
@@ -181,6 +185,12 @@ class ClusterExecutor(Executor):
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
         return self._evaluate(query, round=-1, poll=poll)
+
+    @property
+    def takeover_bandwidth(self) -> float:
+        """The bytes per second at which a worker can take over the blocks of another."""
+        has_streamed_state = self.source.state_row_bytes > 0 and not self.is_resident
+        return _REBUILD_BANDWIDTH if has_streamed_state else self.workers.bandwidth
 
     def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
@@ -364,7 +374,7 @@ class ClusterExecutor(Executor):
     def choose_workers(self, holders: Holders) -> dict[int, str]:
         """Assign each column block to a worker, preferring the ``holders`` that already have it."""
         capacity = self._speeds.capacity(self._available_threads(), self.blocks.placed)
-        worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
+        worth = self._speeds.worth(self._n_rounds_so_far, self.takeover_bandwidth)
         room_bytes = self._compute_memory_budgets() if self.is_resident else {}
         placed: dict[int, str] = {}
         for party, blocks in self._blocks_of.items():

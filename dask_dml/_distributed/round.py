@@ -133,7 +133,7 @@ class ClusterRound(Generic[A]):
         executor = self._executor
         # Another worker would have to get a block first, unless it is read from the source anyway.
         is_held = executor.is_resident or executor.cache is not None
-        bandwidth = executor.workers.bandwidth if is_held else math.inf
+        bandwidth = executor.takeover_bandwidth if is_held else math.inf
         return RoundRecovery(
             executor.policy,
             executor.block_nbytes,
