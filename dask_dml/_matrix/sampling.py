@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._utils.splitmix import GOLDEN_RATIO, scramble
 from dask_dml._utils.typing import Array
 
 SAMPLE_SEED = 20151
@@ -31,12 +32,7 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     offset = _hash_seed(seed)
     for start in range(0, ranks.size, _PIECE_ROWS):
         part = ranks.reshape(-1)[start : start + _PIECE_ROWS]  # a view
-        part *= np.uint64(0x9E3779B97F4A7C15)
-        part += offset
-        for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-            part ^= part >> np.uint64(shift)
-            part *= np.uint64(factor)
-        part ^= part >> np.uint64(31)
+        part[:] = scramble(part * GOLDEN_RATIO + offset)
     return ranks
 
 

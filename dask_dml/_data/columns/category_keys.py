@@ -9,32 +9,23 @@ function must never change.
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
+
+from dask_dml._utils.splitmix import ALL_BITS, GOLDEN_RATIO, scramble
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 Keys: TypeAlias = NDArray[np.uint64]
-Bits = TypeVar("Bits", int, Keys)
 
 ABSENT = -1
-_ALL_BITS = 2**64 - 1
-_GOLDEN_RATIO = 0x9E3779B97F4A7C15
 _WORD_BYTES = 8
 _BYTE_MASKS = np.array([2 ** (8 * n) - 1 for n in range(_WORD_BYTES + 1)], np.uint64)
 # Text is hashed in pieces of about this size, so that the temporary arrays stay in the CPU cache.
 _PIECE_BYTES = 2**16
-
-
-def scramble(bits: Bits) -> Bits:
-    """Apply the output function of SplitMix64 (Steele et al., 2014)."""
-    mixed: Any = (bits ^ bits >> 30) * 0xBF58476D1CE4E5B9 & _ALL_BITS
-    mixed = (mixed ^ mixed >> 27) * 0x94D049BB133111EB & _ALL_BITS
-    scrambled: Bits = mixed ^ mixed >> 31
-    return scrambled
 
 
 def hash_name(name: str) -> int:
@@ -44,8 +35,8 @@ def hash_name(name: str) -> int:
     for start in range(0, max(len(data), 1), _WORD_BYTES):
         word = int.from_bytes(data[start : start + _WORD_BYTES], "little")
         n_bytes_left = len(data) - start
-        key += scramble(word ^ ((n_bytes_left + 1) * _GOLDEN_RATIO & _ALL_BITS))
-    return key & _ALL_BITS
+        key += scramble(word ^ ((n_bytes_left + 1) * GOLDEN_RATIO & ALL_BITS))
+    return key & ALL_BITS
 
 
 def hash_names(names: pa.LargeStringArray) -> Keys:
@@ -68,7 +59,7 @@ def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
     starts = offsets[owners] + _WORD_BYTES * (np.arange(len(owners)) - first_words[owners])
     n_bytes_left = offsets[1:][owners] - starts
     words = word_at_byte[starts] & _BYTE_MASKS.take(n_bytes_left, mode="clip")
-    salts = (n_bytes_left + 1).view(np.uint64) * _GOLDEN_RATIO
+    salts = (n_bytes_left + 1).view(np.uint64) * GOLDEN_RATIO
     return np.add.reduceat(scramble(words ^ salts), first_words)
 
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
-from dask_dml._data.columns.category_keys import Keys, hash_names, scramble
+from dask_dml._data.columns.category_keys import Keys, hash_names
 from dask_dml._data.dtypes import (
     CATEGORY,
     NUMBER,
@@ -25,6 +25,7 @@ from dask_dml._data.dtypes import (
     read_times,
     type_of,
 )
+from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array
 
 # Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
