@@ -18,7 +18,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from dask_dml._data.columns.category_keys import ABSENT, Keys, hash_names, locate_keys
+from dask_dml._data.columns.category_keys import ABSENT, hash_names, locate_keys
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.sizes import SizedByAttributes
 
@@ -35,6 +35,11 @@ def pack_values(values: Sequence[Hashable] | NDArray[np.object_]) -> Values:
         with suppress(UnicodeEncodeError):
             return pa.array(objects, pa.large_string())
     return objects
+
+
+def are_numbers(values: Values) -> bool:
+    """Whether values are a NumPy array of Booleans, integers or floats."""
+    return isinstance(values, np.ndarray) and values.dtype.kind in "biuf"
 
 
 def factorise_values(values: Values) -> tuple[NDArray[np.int32], Values]:
@@ -136,19 +141,27 @@ class CodeLookup:
 
     def get_codes(self, values: Values) -> NDArray[np.int32]:
         """Return the code of each value, or `ABSENT`."""
-        if not (isinstance(values, pa.Array) and isinstance(self.values, pa.Array)):
+        if isinstance(values, pa.Array) and isinstance(self.values, pa.Array):
+            at = self._locate_text(values)
+        elif are_numbers(values) and are_numbers(self.values):
+            at = self._locate_keys(values)
+        else:
             return np.array([self._mapping.get(each, ABSENT) for each in values.tolist()], np.int32)
-        at = self._locate_text(values)
         is_known = at != ABSENT
         codes = np.full(len(at), ABSENT, np.int32)
         codes[is_known] = self.codes[at[is_known]]
         return codes
 
+    def _locate_keys(self, keys: NDArray[Any]) -> NDArray[np.intp]:
+        known, order = self._sorted_keys
+        at = locate_keys(known, keys)
+        is_known = at != ABSENT
+        at[is_known] = order[at[is_known]]
+        return at
+
     def _locate_text(self, text: pa.LargeStringArray) -> NDArray[np.intp]:
-        keys, order = self._sorted_keys
-        at = locate_keys(keys, hash_names(text))
+        at = self._locate_keys(hash_names(text))
         hits = np.flatnonzero(at != ABSENT)
-        at[hits] = order[at[hits]]
         is_collision = np.asarray(compute.not_equal(self.values.take(at[hits]), text.take(hits)))
         if is_collision.any():
             exact = compute.index_in(text.take(hits[is_collision]), self.values)
@@ -156,9 +169,9 @@ class CodeLookup:
         return at
 
     @cached_property
-    def _sorted_keys(self) -> tuple[Keys, NDArray[np.int32]]:
-        """The sorted hashes of the values, and the position of the value that each belongs to."""
-        keys = hash_names(self.values)
+    def _sorted_keys(self) -> tuple[NDArray[Any], NDArray[np.int32]]:
+        """The sorted numbers or hashes of text, and the position of the value of each."""
+        keys = self.values if are_numbers(self.values) else hash_names(self.values)
         order = np.argsort(keys).astype(np.int32)
         return keys[order], order
 

@@ -6,7 +6,6 @@ call. A `CategoryLookup` is built once, and holds arrays.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -14,7 +13,8 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._data.columns.category_keys import ABSENT, hash_names, locate_keys
+from dask_dml._data.columns.category_keys import ABSENT
+from dask_dml._data.distinct_values import CodeLookup, Values, are_numbers, pack_values
 from dask_dml._data.dtypes import read_categories
 
 
@@ -23,34 +23,22 @@ class CategoryLookup:
 
     def __init__(self, categories: NDArray[Any]) -> None:
         is_missing = pd.isna(categories)
-        positions = np.flatnonzero(~is_missing)
-        keys = categories[positions]
-        self._is_text = False
-        if pd.api.types.infer_dtype(keys) == "string":
-            with suppress(UnicodeError):  # Arrow refuses lone surrogates.
-                keys = hash_names(pa.array(keys.astype(object), pa.large_string()))
-                self._is_text = True
-        order = np.argsort(keys) if _are_numbers(keys) else np.arange(len(keys))
-        self._keys = keys[order]
-        self._positions = np.append(positions[order], ABSENT).astype(np.int32)
+        positions = np.flatnonzero(~is_missing).astype(np.int32)
+        known = _pack(categories[positions])
+        self._lookup = CodeLookup(known, positions)
+        self._is_text = isinstance(known, pa.Array)
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
     def locate(self, column: pd.Series[Any]) -> NDArray[np.int32]:
         """Return the position of each row's category, or `ABSENT` if it is unknown."""
         codes: NDArray[np.integer[Any]]
         if self._is_text:
-            codes, names = read_categories(column)
-            keys = hash_names(names)
+            codes, values = read_categories(column)
         else:
             codes, distinct = pd.factorize(column)
-            keys = np.asarray(distinct)
-        if _are_numbers(self._keys) and _are_numbers(keys):
-            at = locate_keys(self._keys, keys)
-        else:
-            indices = {key: index for index, key in enumerate(self._keys)}
-            at = np.array([indices.get(key, ABSENT) for key in keys], np.intp)
-        return np.append(self._positions[at], self._missing_position).take(codes)
+            values = _pack(np.asarray(distinct))
+        return np.append(self._lookup.get_codes(values), self._missing_position).take(codes)
 
 
-def _are_numbers(values: NDArray[Any]) -> bool:
-    return values.dtype.kind in "biuf"
+def _pack(values: NDArray[Any]) -> Values:
+    return values if are_numbers(values) else pack_values(values)
