@@ -37,7 +37,6 @@ from dask.utils import get_default_shuffle_method
 # The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
 # takes seconds if it has thousands of columns.
 UNUSED_META = (None, object)
-_MANY_COLUMNS = 1_000
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimiser may still select
 # columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
 # pickled by value, which means that dask_dml need not be installed on the scheduler.
@@ -180,11 +179,10 @@ def map_to_delayed(
     mapped = dd.map_partitions(
         call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
     ).optimize()
-    tasks: Any = extract_tasks(mapped)
-    if len(frames[0].columns) > _MANY_COLUMNS:
-        # A frame that is made from an array would be a task's result. Dask measures that column
-        # by column, which keeps the worker from answering for seconds.
-        tasks = fuse_linear_task_spec(convert_legacy_graph(tasks), mapped.__dask_keys__())
+    # Unless it is fused, a frame that is made from an array is a task's result. Dask measures that
+    # column by column, which keeps the worker from answering for seconds if it is wide.
+    unfused = convert_legacy_graph(extract_tasks(mapped))
+    tasks = fuse_linear_task_spec(unfused, mapped.__dask_keys__())
     graph = HighLevelGraph({name: tasks}, {name: set()})
     return [Delayed(key, graph, layer=name) for key in mapped.__dask_keys__()]
 
