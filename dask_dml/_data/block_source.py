@@ -437,13 +437,7 @@ class DaskSource:
         """Return one loader for each chunk, with only the tasks that the chunk needs."""
         if self.is_on_cluster:
             return [partial(fetch_block, chunk) for chunk in self.chunks()]
-        return [*self.graph_loaders()]
-
-    def graph_loaders(self) -> list[GraphLoader]:
-        """Return the `chunk_loaders` of a source that is not on a cluster."""
-        chunks = self.chunks()
-        graph = merge_graphs(chunks)
-        return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
+        return [*make_graph_loaders(self.chunks())]
 
 
 def needs_scheduler(task: Any) -> bool:
@@ -459,6 +453,12 @@ def needs_cluster(graph: Mapping[Any, Any]) -> bool:
         or not graph.keys() >= getattr(task, "dependencies", frozenset())
         for task in graph.values()
     )
+
+
+def make_graph_loaders(chunks: Sequence[tuple[Delayed, ...]]) -> list[GraphLoader]:
+    """Return a loader for each chunk of a source that is not on a cluster."""
+    graph = merge_graphs(chunks)
+    return [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
 
 
 def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Any, Any]:

@@ -15,7 +15,14 @@ import psutil
 from distributed import Future, get_worker
 
 from dask_dml._compat.distributed import get_pause_bytes
-from dask_dml._data.block_source import BlockLoader, DaskSource, GraphLoader, RawBlock, slice_loader
+from dask_dml._data.block_source import (
+    BlockLoader,
+    DaskSource,
+    GraphLoader,
+    RawBlock,
+    make_graph_loaders,
+    slice_loader,
+)
 from dask_dml._data.cache.fit_cache import FitCache, GetStore
 from dask_dml._data.cache.loaders import CachedLoader
 from dask_dml._data.shared_tasks import is_worth_sharing, select_shared_tasks
@@ -33,7 +40,7 @@ class StreamReaders:
     def __init__(self, source: DaskSource, cache: FitCache | None) -> None:
         self._cuts = source.chunk_slices
         self._cache = cache
-        self._whole_graphs = source.graph_loaders()
+        self._whole_graphs = make_graph_loaders(source.chunks())
         self._shared: GraphLoader | None = None  # the tasks that run once for all chunks
         if not source.columns.is_owned:  # Dask could copy their results to another party.
             shared = select_shared_tasks(self._whole_graphs)

@@ -20,7 +20,7 @@ from dask_dml._data.block_source import (
     PartLoader,
     RawBlock,
     Source,
-    merge_graphs,
+    make_graph_loaders,
 )
 from dask_dml._data.cache.fit_cache import FitCache, GetStore
 from dask_dml._data.dask_arrays import delayed_chunks
@@ -72,8 +72,7 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
     given = (source.parts[0], source.y, source.sample_weight, source.offset)
     arrays = [array for array in given if array is not None]
     chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays)), strict=True))
-    graph = merge_graphs(chunks)
-    loaders = [GraphLoader(graph, tuple(part.key for part in chunk)).culled() for chunk in chunks]
+    loaders = make_graph_loaders(chunks)
     shared = select_shared_tasks(loaders)
     loaders = [loader.without(shared) for loader in loaders]
     keys = [key for loader in loaders for key in loader.graph]
