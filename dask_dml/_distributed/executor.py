@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import secrets
 import statistics
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -99,6 +100,9 @@ _GRADIENT_ROWS = 5
 # The state of a streamed block cannot be sent. Another worker reads the source and replays the
 # training so far, at roughly this many bytes of the block per second.
 _REBUILD_BANDWIDTH = 5e6
+# A state without room in memory is rebuilt in every round. However fast a worker is, it therefore
+# gets at most this many times the share of such blocks that corresponds to its memory.
+_MAX_STATE_EXCESS = 1.25
 
 
 class ClusterExecutor(Executor):
@@ -136,6 +140,7 @@ class ClusterExecutor(Executor):
         for number in range(len(self._column_block_nbytes)):
             self._blocks_of.setdefault(self._columns.party(number), []).append(number)
         self._speeds = WorkerSpeeds(self._column_block_nbytes, expected_rounds)
+        self._evaluated_by: dict[int, str] = {}  # the latest worker of each column block
         # For each kind of query (`Query.label`), we record the durations of its earlier rounds and
         # the size of its latest result.
         self._rounds_s: dict[str, list[float]] = {}
@@ -189,8 +194,11 @@ class ClusterExecutor(Executor):
     @property
     def takeover_bandwidth(self) -> float:
         """The bytes per second at which a worker can take over the blocks of another."""
-        has_streamed_state = self.source.state_row_bytes > 0 and not self.is_resident
-        return _REBUILD_BANDWIDTH if has_streamed_state else self.workers.bandwidth
+        return _REBUILD_BANDWIDTH if self._has_streamed_state else self.workers.bandwidth
+
+    @property
+    def _has_streamed_state(self) -> bool:
+        return self.source.state_row_bytes > 0 and not self.is_resident
 
     def _evaluate(self, query: Query[A], round: int, poll: Callable[[], None]) -> RoundResult[A]:
         """Evaluate a query on all blocks, sum the results, and adapt to changes in the cluster."""
@@ -375,7 +383,6 @@ class ClusterExecutor(Executor):
         """Assign each column block to a worker, preferring the ``holders`` that already have it."""
         capacity = self._speeds.capacity(self._available_threads(), self.blocks.placed)
         worth = self._speeds.worth(self._n_rounds_so_far, self.takeover_bandwidth)
-        room_bytes = self._compute_memory_budgets() if self.is_resident else {}
         placed: dict[int, str] = {}
         for party, blocks in self._blocks_of.items():
             allowed = self.workers.workers_of(party) if party else capacity
@@ -389,6 +396,7 @@ class ClusterExecutor(Executor):
             held = {n: holders[block] for n, block in enumerate(blocks) if block in holders}
             assignment = assign_blocks(nbytes, party_capacity, held, worth)
             loads = count_loads(assignment, nbytes)
+            room_bytes = self._compute_max_loads(party_capacity, sum(nbytes))
             if room_bytes.keys() >= party_capacity.keys() and any(
                 loads[w] > room_bytes[w] for w in loads
             ):
@@ -397,6 +405,16 @@ class ClusterExecutor(Executor):
                 )
             placed |= {blocks[number]: worker for number, worker in assignment.items()}
         return placed
+
+    def _compute_max_loads(self, workers: Collection[str], total_bytes: float) -> dict[str, float]:
+        """Return how many bytes of blocks memory allows each worker, or {} if it sets no limit."""
+        if self.is_resident:
+            return self._compute_memory_budgets()
+        limits_bytes = self.workers.memory_limits()
+        if not (self._has_streamed_state and all(map(limits_bytes.get, workers))):
+            return {}
+        load_per_memory = total_bytes / sum(limits_bytes[worker] for worker in workers)
+        return {w: _MAX_STATE_EXCESS * load_per_memory * limits_bytes[w] for w in workers}
 
     def _is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
@@ -431,17 +449,24 @@ class ClusterExecutor(Executor):
 
     def _update_speeds(self, round_: ClusterRound[Any]) -> dict[str, float]:
         """Update the speed estimates, and return each worker's compute seconds per thread."""
-        busy_s: dict[str, float] = {}
-        done: dict[str, float] = {}
+        busy_s = defaultdict[str, float](float)
+        timed_s = defaultdict[str, float](float)
+        timed_bytes = defaultdict[str, float](float)
         for record in round_.records:
             worker = record.worker
-            busy_s[worker] = busy_s.get(worker, 0.0) + record.busy_s
-            nbytes = sum(map(self._column_block_nbytes.__getitem__, record.column_blocks))
-            done[worker] = done.get(worker, 0.0) + nbytes
+            blocks = record.column_blocks
+            busy_s[worker] += record.busy_s
+            # Taking over blocks is slow once, since they may have to be read and their state
+            # rebuilt. If a worker lost them for that, so would the next one, without end.
+            if any(self._evaluated_by.setdefault(block, worker) != worker for block in blocks):
+                self._evaluated_by |= dict.fromkeys(blocks, worker)
+            else:
+                timed_s[worker] += record.busy_s
+                timed_bytes[worker] += sum(map(self._column_block_nbytes.__getitem__, blocks))
         threads = self.workers.threads
         # Speed is measured in bytes of features per second, so it cannot be measured for a worker
         # that processed only target values.
-        measured = {w: nbytes / max(busy_s[w], 1e-9) for w, nbytes in done.items() if nbytes}
+        measured = {w: n / max(timed_s[w], 1e-9) for w, n in timed_bytes.items() if n}
         thread_s = {worker: busy / threads.get(worker, 1) for worker, busy in busy_s.items()}
         self._speeds.learn(measured, round_.overtaken, threads, max(thread_s.values(), default=0.0))
         return thread_s

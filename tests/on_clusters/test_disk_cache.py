@@ -1,5 +1,7 @@
 """Blocks that do not fit in the workers' memory are read from their local disks."""
 
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import dask
@@ -11,8 +13,12 @@ from support.clusters import kill, wait_until, workers_of
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
 import dask_dml as dml
+from dask_dml._data.block_source import dask_source
 from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._distributed.retries import RoundRecovery
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression
 
@@ -124,3 +130,47 @@ def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
     rows.X = rows.X.map_blocks(lambda X, table: X * table[0], encoder, meta=rows.X._meta)
     fit(LogisticRegression(), rows)
     assert (tmp_path / "encoders").read_text() == "."
+
+
+@pytest.mark.stragglers
+def test_blocks_settle_again_after_one_slow_task(rows, monkeypatch):
+    """The timings are made up: a block takes a second, and twenty on a worker that took it over."""
+    evaluated_by = {}
+    n_taken_over = []  # for each task
+    read_results = BlockManager.read_results
+
+    def with_timings(manager, blocks, *arguments):
+        nodes, (record,), nbytes = read_results(manager, blocks, *arguments)
+        worker = record.worker
+        n_taken_over.append(sum(evaluated_by.get(block, worker) != worker for block in blocks))
+        evaluated_by.update(dict.fromkeys(blocks, worker))
+        slowdown = 3.0 if len(n_taken_over) == 7 else 1.0
+        busy_s = slowdown * len(blocks) + 19.0 * n_taken_over[-1]
+        return nodes, [record._replace(busy_s=busy_s)], nbytes
+
+    monkeypatch.setattr(BlockManager, "read_results", with_timings)
+    rows.X = rows.X.rechunk({0: 100}, method="tasks")
+    fit(HistGradientBoostingClassifier(max_iter=4, max_depth=3), rows)
+    assert 0 < sum(n_taken_over) <= 6
+
+
+def test_streamed_states_are_shared_with_a_worker_that_returns(client, rows):
+    source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=30)
+    survivor = workers_of(client)[0]
+    with closing(ClusterExecutor(client, source)) as executor:
+        placed = executor.choose_workers(dict.fromkeys(range(N_CHUNKS), (survivor,)))
+    assert [*placed.values()].count(survivor) == N_CHUNKS // 2
+
+
+@pytest.mark.stragglers
+@pytest.mark.parametrize(("state_row_bytes", "n_duplicates"), [(0, 1), (30, 0)])
+def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
+    client, rows, monkeypatch, state_row_bytes, n_duplicates
+):
+    monkeypatch.setattr(WorkerRegistry, "bandwidth", 1e8)
+    source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=state_row_bytes)
+    with closing(ClusterExecutor(client, source)) as executor:
+        recovery = RoundRecovery(executor.policy, [3e8, 3e8], executor.takeover_bandwidth)
+    fast, _ = recovery.start([("fast", (0,)), ("late", (1,))], now_s=0.0)
+    recovery.record_result(fast.key, now_s=0.5)
+    assert len(recovery.plan_attempts(30.0, {"fast": 1, "late": 1}, ())) == n_duplicates
