@@ -18,6 +18,7 @@ from sklearn.utils.multiclass import type_of_target
 from dask_dml._compat.sklearn import validate_params
 from dask_dml._data.columns.cross_fitting import with_random_groups
 from dask_dml._data.columns.encoders import GROUP_COLUMN
+from dask_dml._data.columns.summaries import MAX_TARGET_CATEGORIES
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
     MAX_TARGET_CLASSES,
@@ -32,6 +33,7 @@ from dask_dml._data.dask_frames import (
     as_frame,
     unchanged,
 )
+from dask_dml._data.parse_warnings import warn_of_columns
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import bind_step
@@ -52,9 +54,9 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     deterministic for a given partitioning. ``cv`` must then be a number of folds up to 10, or a
     `KFold` or `StratifiedKFold` with ``shuffle=True``. Only the splitter's ``n_splits`` is used.
 
-    For Dask data, only the 50,000 most frequent categories of a column are encoded. The others get
-    the overall target mean, like unseen categories. An integer target with more than 100 distinct
-    values is treated as continuous.
+    For Dask data, the columns share room for 400,000 categories equally, but each has at least
+    50,000. Beyond that, the rarest get the overall target mean, like unseen ones, with a warning.
+    An integer target with more than 100 distinct values is treated as continuous.
 
     Examples
     --------
@@ -93,6 +95,19 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
             )
         self.classes_ = None if is_continuous else classes
         self._set_encodings(self._sum_by_category(X), None, 1)
+        self._warn_of_uncounted(X)
+
+    def _warn_of_uncounted(self, X: SurrogateSample) -> None:
+        problems = {
+            str(name): f"only its {len(known):,} most frequent categories are encoded"
+            for name, known in zip(X.columns, self.categories_, strict=True)
+            if not X.is_counted[name]
+        }
+        warn_of_columns(
+            problems,
+            "TargetEncoder gives the rarest categories the overall mean, to limit its memory. To "
+            f"keep up to {MAX_TARGET_CATEGORIES:,} of a column, give it an encoder of its own.",
+        )
 
     def _sum_by_category(self, X: SurrogateSample) -> list[TargetSums]:
         """Return each column's target sums for its ``categories_``, and then for all other values.

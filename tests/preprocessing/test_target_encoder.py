@@ -15,6 +15,7 @@ from sklearn.utils.estimator_checks import parametrize_with_checks
 from support.tables import assert_same_fit, count_reads, make_visits
 
 import dask_dml as dml
+from dask_dml._data.columns import summaries
 from dask_dml._data.columns.target_sums import group_rows
 from dask_dml._data.conversion import lazy_arrays, unwrap_array
 from dask_dml.compose import make_column_transformer
@@ -79,11 +80,13 @@ def test_datasets_bring_their_target(tmp_path):
 
 
 @pytest.mark.slow
-def test_frequent_categories_are_kept_if_there_are_very_many():
+def test_frequent_categories_are_kept_if_there_are_very_many(monkeypatch):
+    monkeypatch.setattr(summaries, "MAX_TARGET_CATEGORIES", 50_000)
     rare = [f"id-{i}" for i in range(60_000)]
     frame = pd.DataFrame({"id": ["often"] * 500 + rare, "y": [1.0] * 500 + [0.0, 0.5] * 30_000})
     lazy = dd.from_pandas(frame, npartitions=3)
-    encoder = TargetEncoder().fit(lazy[["id"]], lazy["y"])
+    with pytest.warns(UserWarning, match="only its 50,000 most frequent"):
+        encoder = TargetEncoder().fit(lazy[["id"]], lazy["y"])
     assert len(encoder.categories_[0]) == 50_000
     found = encoder.transform(pd.DataFrame({"id": ["often", "new"]}))["id"]
     assert found.tolist() == pytest.approx([1.0, frame["y"].mean()], abs=0.01)
@@ -168,3 +171,16 @@ def test_given_categories_and_a_target_in_memory():
     np.testing.assert_allclose(steps[0].encodings_, theirs.encodings_)
     assert scaled.index.equals(X.index)
     assert scaled["items"].std(ddof=0) == pytest.approx(1.0)
+
+
+def test_few_columns_keep_more_categories_and_lost_ones_are_reported(monkeypatch):
+    monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 10)
+    monkeypatch.setattr(summaries, "MAX_TARGET_CATEGORIES", 60)
+    rows = np.arange(500)
+    table = pd.DataFrame({"customer": rows % 50, "shop": rows % 3, "y": np.sin(rows)})
+    frame = dd.from_pandas(table, npartitions=2)
+    alone = TargetEncoder().fit(frame[["customer"]], frame["y"])
+    expected = sklearn.preprocessing.TargetEncoder().fit(table[["customer"]], table["y"])
+    np.testing.assert_allclose(alone.encodings_, expected.encodings_)
+    with pytest.warns(UserWarning, match="'customer': only its 30 most frequent .* encoded$"):
+        TargetEncoder().fit(frame[["customer", "shop"]], frame["y"])

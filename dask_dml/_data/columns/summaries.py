@@ -37,6 +37,8 @@ _SAMPLE_VALUES = 2**21
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
 # At most this many categories are counted in a column whose value counts were requested.
 MAX_COUNTED_CATEGORIES = 50_000
+# Columns that are counted for their target sums may share this many categories instead.
+MAX_TARGET_CATEGORIES = 400_000
 # The categories of all other columns share this much memory, with their names and target sums.
 CATEGORY_BUDGET_BYTES = 32_000_000
 _NO_ROWS = ColumnStatistics()
@@ -346,6 +348,13 @@ class TableSummary:
         return times
 
 
+def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> int:
+    """Return how many categories a column keeps if its value counts were requested."""
+    if categories.target is None:
+        return MAX_COUNTED_CATEGORIES
+    return max(MAX_COUNTED_CATEGORIES, MAX_TARGET_CATEGORIES // len(options.counted))
+
+
 def evict_rare_categories(columns: dict[str, NonNumericSummary], options: SummaryOptions) -> None:
     """Cut the category counts of a table down to their limits, in place."""
     sizes = {
@@ -356,7 +365,7 @@ def evict_rare_categories(columns: dict[str, NonNumericSummary], options: Summar
     share_bytes = compute_fair_share(sizes.values(), CATEGORY_BUDGET_BYTES)
     for name, column in columns.items():
         if name in options.counted:
-            n_kept = MAX_COUNTED_CATEGORIES
+            n_kept = compute_count_limit(column.categories, options)
         elif sizes[name] > share_bytes:
             n_kept = max(column.categories.count_fitting(share_bytes), options.min_categories)
         else:

@@ -407,7 +407,8 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
     """Describe a column that may hold values of any type."""
     column = summary.columns[summary.names[j]]
     n_known = summary.n_rows - column.n_missing
-    categories = column.categories.keep_frequent(summaries.MAX_COUNTED_CATEGORIES)
+    n_kept = summaries.compute_count_limit(column.categories, summary.options)
+    categories = column.categories.keep_frequent(n_kept)
     is_counted = categories.n_counted + column.n_infinite >= n_known
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
     if is_numeric and not is_counted and not (was_counted and categories):
