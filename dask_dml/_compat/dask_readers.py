@@ -6,11 +6,14 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import dask.dataframe as dd
+import pandas as pd
 from dask.dataframe.dask_expr.io.io import FromMapProjectable
 from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
 from dask.task_spec import Task
 from fsspec import AbstractFileSystem
 from fsspec.implementations.arrow import ArrowFSWrapper
+
+_POINTER_BYTES = 8
 
 
 class ParquetRead(NamedTuple):
@@ -31,6 +34,7 @@ class CsvRead(NamedTuple):
     compression: str | None
     block_bytes: int | None
     column_fraction: float
+    row_bytes: int  # of the parsed columns, without the characters of text
     checksum: str
 
 
@@ -82,11 +86,19 @@ def _list_pieces(node: ReadParquetFSSpec) -> Iterator[tuple[str, tuple[int, ...]
 
 def _describe_csv(node: FromMapProjectable, blocks: Sequence[Task]) -> CsvRead:
     files, _, lengths_bytes, _ = zip(*(block.args for block in blocks), strict=True)
+    dtypes = node.frame_meta.dtypes[node.columns]
     return CsvRead(
         filesystem=files[0].fs,
         paths=tuple(file.path for file in files),
         compression=files[0].compression,
         block_bytes=None if None in lengths_bytes else max(lengths_bytes),
         column_fraction=len(node.columns) / max(len(node.operand("user_meta").columns), 1),
+        row_bytes=sum(map(_count_value_bytes, dtypes)),
         checksum=node._name,
     )
+
+
+def _count_value_bytes(dtype: object) -> int:
+    if isinstance(dtype, pd.CategoricalDtype):
+        return 1
+    return getattr(dtype, "itemsize", _POINTER_BYTES)

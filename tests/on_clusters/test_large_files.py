@@ -93,6 +93,16 @@ def test_a_huge_compressed_file_is_refused(client, tmp_path):
             TableVectorizer().fit(source)
 
 
+def test_short_values_of_a_csv_file_count_with_their_parsed_size(client, tmp_path):
+    path = tmp_path / "flags.csv"
+    path.write_bytes(b"a,b,c,d\n" + b"0,1,1,0\n" * 15_000_000)
+    flags = dd.read_csv(path, blocksize=None)
+    with pytest.raises(IngestError, match=r"flags\.csv.*blocksize="):
+        delayed_partitions(flags)
+    assert delayed_partitions(flags[["a"]])
+    assert delayed_partitions(dd.read_csv(path, blocksize=None, dtype="int8"))
+
+
 def test_an_error_about_memory_names_a_large_file_that_was_not_refused(client, tmp_path):
     frame = dd.read_parquet(write_ids(tmp_path / "large.parquet", 100_000))
 

@@ -39,10 +39,14 @@ _IDLE_WORKER_BYTES = 200_000_000
 _ORDINARY_READ_BYTES = 150_000_000
 # The compression ratio of a file is estimated from this much of its text.
 _SAMPLE_BYTES = 2**23
+# The length of its rows is estimated from this much.
+_HEAD_BYTES = 2**20
 # Arrow's table and the DataFrame that is made from it exist at the same time.
 _PARQUET_COPIES = 2
 # Our CSV reader holds the bytes of a file, the decoded text and its UTF-8 form.
 _CSV_COPIES = 3
+# pandas parses text in pieces, and then joins them.
+_PARSED_COPIES = 2
 _SPLIT_TEXT = "Split it into files of at most 50 MB of text, or store it as uncompressed UTF-8"
 
 
@@ -162,11 +166,23 @@ def _measure_dask_csv(read: CsvRead) -> _Partition:
     path, file_bytes = _select_largest_file(read.filesystem, read.paths)
     text_bytes = _estimate_text_bytes(read.filesystem, path, read.compression, file_bytes)
     block_bytes = min(text_bytes, read.block_bytes or text_bytes)
+    n_rows = block_bytes * _estimate_rows_per_byte(read.filesystem, path, read.compression)
+    # Short values take far more room once they are parsed.
+    parsed_bytes = max(block_bytes * read.column_fraction, _PARSED_COPIES * n_rows * read.row_bytes)
     return _Partition(
-        peak_bytes=int(block_bytes * (1 + read.column_fraction)),
+        peak_bytes=int(block_bytes + parsed_bytes),
         name=without_secrets(path),
-        remedy=_SPLIT_TEXT if read.compression else "Pass blocksize='32MB' to read_csv",
+        remedy=_SPLIT_TEXT if read.compression else "Pass blocksize='24MB' to read_csv",
     )
+
+
+def _estimate_rows_per_byte(
+    filesystem: AbstractFileSystem, path: str, compression: str | None
+) -> float:
+    with filesystem.open(path, compression=compression) as stream:
+        head: bytes = stream.read(_HEAD_BYTES)
+    unquoted = b"".join(head.split(b'"')[::2])
+    return unquoted.count(b"\n") / max(len(head), 1)
 
 
 def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -> tuple[str, int]:
