@@ -32,6 +32,9 @@ from dask_dml._engine.query import StaleBlockError
 _STATE_FRACTION = 0.95
 # Above this fraction of it, a worker drops its states before it reads from the source.
 _READING_FRACTION = 0.75
+# A worker may lack room for a few rounds, as when it waits for a lost one to be replaced. The fit
+# warns once that has cost this many rebuilt states for each of the worker's blocks.
+_TOLERATED_REBUILDS = 5
 
 
 class StreamReaders:
@@ -132,4 +135,17 @@ class StreamContext(NamedTuple):
     def has_room(self) -> bool:
         """Whether this worker should keep one more state, which Dask could not spill to disk."""
         is_standing_in = get_worker().address != self.worker
-        return not is_standing_in and _is_memory_below(_STATE_FRACTION)
+        if is_standing_in or self.get_store is None:
+            return False
+        if _is_memory_below(_STATE_FRACTION):
+            return True
+        store = self.get_store()
+        store.n_refused_states += 1
+        if store.n_refused_states > _TOLERATED_REBUILDS * len(self.assigned):
+            store.problem = (
+                f"worker {self.worker} has memory for the training state of only "
+                f"{len(store.states)} of its {len(self.assigned)} blocks. The others are rebuilt "
+                "in every round, which gives the same model but takes ever longer. Add workers or "
+                "memory"
+            )
+        return False

@@ -15,6 +15,7 @@ from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cach
 import dask_dml as dml
 from dask_dml._data.block_source import dask_source
 from dask_dml._data.cache.fit_cache import FitCache
+from dask_dml._distributed import streaming
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.retries import RoundRecovery
@@ -174,3 +175,15 @@ def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
     fast, _ = recovery.start([("fast", (0,)), ("late", (1,))], now_s=0.0)
     recovery.record_result(fast.key, now_s=0.5)
     assert len(recovery.plan_attempts(30.0, {"fast": 1, "late": 1}, ())) == n_duplicates
+
+
+def test_states_without_room_are_rebuilt_with_one_warning(client, rows):
+    model = HistGradientBoostingClassifier(max_iter=3, max_depth=3)
+    client.run(setattr, streaming, "_STATE_FRACTION", 0.0)
+    try:
+        with pytest.warns(UserWarning, match="only 0 of its 2 blocks.*Add workers") as warned:
+            fitted = fit(model, rows)
+    finally:
+        client.run(setattr, streaming, "_STATE_FRACTION", streaming._STATE_FRACTION)
+    assert len(warned) == 1
+    assert_same_as_in_memory(fitted, model, rows)

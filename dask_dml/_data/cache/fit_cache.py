@@ -76,11 +76,7 @@ class FitCache:
         """Warn of a `BlockStore.problem`, unless it is empty or this fit has warned already."""
         if problem and not self.has_warned:
             self.has_warned = True
-            warn_of_data(
-                f"some blocks could not be cached on the local disk, because {problem}. They are "
-                "read from the source again, which is slower but gives the same model. Free disk "
-                "space, or set dml.cache.directory or dml.cache.limit in Dask's configuration"
-            )
+            warn_of_data(problem)
 
     def close(self) -> None:
         """Remove the stores. A worker that does not respond now will do so by itself."""

@@ -33,6 +33,9 @@ from dask_dml._utils.paths import is_url
 logger = logging.getLogger(__name__)
 
 _AUTO = "auto"
+_DISK_REMEDY = (
+    "Free disk space, or set dml.cache.directory or dml.cache.limit in Dask's configuration"
+)
 
 
 class CacheSettings(NamedTuple):
@@ -76,8 +79,9 @@ class BlockStore:
       this machine.
     - ``memory_bytes``: how much `hold` may keep in memory.
 
-    ``problem`` says why a chunk could not be stored, and is empty if all were. ``states`` has the
-    values of stateful steps by block; see `Step.is_stateful`.
+    ``problem`` is a warning about what could not be kept, and is empty if all was. ``states`` has
+    the values of stateful steps by block (see `Step.is_stateful`), and ``n_refused_states`` counts
+    how often there was no memory for one.
     """
 
     def __init__(
@@ -85,6 +89,7 @@ class BlockStore:
     ) -> None:
         self.problem = ""
         self.states: dict[int, dict[int, Any]] = {}
+        self.n_refused_states = 0
         self._settings = settings
         self._parent = parent
         prefix = f"dml-blocks-{zlib.crc32(socket.gethostname().encode()):x}"
@@ -117,10 +122,12 @@ class BlockStore:
                 self._write_file(name, chunk)
         except FileNotFoundError:
             self._discard(name)  # The folder was deleted just now. The next write creates it again.
-        except (OSError, TypeError) as error:
+        except TypeError as error:
+            self._report(str(error), remedy="Convert the blocks to NumPy arrays or CSR matrices")
+        except OSError as error:
             self._discard(name)
             self._is_disk_failing = True
-            self.problem = f"writing to {self._parent} failed: {error}"
+            self._report(f"writing to {self._parent} failed: {error}")
 
     def hold(self, name: str, values: Sequence[object]) -> None:
         """Keep a chunk until `take` is called: in memory if there is room, and else on disk."""
@@ -148,6 +155,12 @@ class BlockStore:
         self._remove_folder()
         self._remove_abandoned()
 
+    def _report(self, reason: str, remedy: str = _DISK_REMEDY) -> None:
+        self.problem = (
+            f"some blocks could not be cached on the local disk, because {reason}. They are read "
+            f"from the source again, which is slower but gives the same model. {remedy}"
+        )
+
     def _read_file(self, path: Path) -> Sequence[Any] | None:
         try:
             return read_chunk(path, self._pool)
@@ -170,7 +183,7 @@ class BlockStore:
                 limit_bytes = shutil.disk_usage(self._folder).free - nbytes
                 reason = f"the disk of {self._parent} is too full"
             if sum(self._file_bytes.values()) + nbytes > limit_bytes:
-                self.problem = reason
+                self._report(reason)
                 return False
             self._file_bytes[name] = nbytes
             return True
