@@ -6,7 +6,7 @@ import math
 import secrets
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -100,9 +100,6 @@ _GRADIENT_ROWS = 5
 # The state of a streamed block cannot be sent. Another worker reads the source and replays the
 # training so far, at roughly this many bytes of the block per second.
 _REBUILD_BANDWIDTH = 5e6
-# A state without room in memory is rebuilt in every round. However fast a worker is, it therefore
-# gets at most this many times the share of such blocks that corresponds to its memory.
-_MAX_STATE_EXCESS = 1.25
 
 
 class ClusterExecutor(Executor):
@@ -381,8 +378,17 @@ class ClusterExecutor(Executor):
 
     def choose_workers(self, holders: Holders) -> dict[int, str]:
         """Assign each column block to a worker, preferring the ``holders`` that already have it."""
-        capacity = self._speeds.capacity(self._available_threads(), self.blocks.placed)
-        worth = self._speeds.worth(self._n_rounds_so_far, self.takeover_bandwidth)
+        threads = self._available_threads()
+        if self._has_streamed_state:
+            # Memory alone decides, since a state without room is rebuilt in every round.
+            limits_bytes = self.workers.memory_limits()
+            unlimited_bytes = max([1, *limits_bytes.values()])
+            capacity = {w: float(limits_bytes.get(w) or unlimited_bytes) for w in threads}
+            worth = math.inf
+        else:
+            capacity = self._speeds.capacity(threads, self.blocks.placed)
+            worth = self._speeds.worth(self._n_rounds_so_far, self.workers.bandwidth)
+        room_bytes = self._compute_memory_budgets() if self.is_resident else {}
         placed: dict[int, str] = {}
         for party, blocks in self._blocks_of.items():
             allowed = self.workers.workers_of(party) if party else capacity
@@ -396,7 +402,6 @@ class ClusterExecutor(Executor):
             held = {n: holders[block] for n, block in enumerate(blocks) if block in holders}
             assignment = assign_blocks(nbytes, party_capacity, held, worth)
             loads = count_loads(assignment, nbytes)
-            room_bytes = self._compute_max_loads(party_capacity, sum(nbytes))
             if room_bytes.keys() >= party_capacity.keys() and any(
                 loads[w] > room_bytes[w] for w in loads
             ):
@@ -406,20 +411,12 @@ class ClusterExecutor(Executor):
             placed |= {blocks[number]: worker for number, worker in assignment.items()}
         return placed
 
-    def _compute_max_loads(self, workers: Collection[str], total_bytes: float) -> dict[str, float]:
-        """Return how many bytes of blocks memory allows each worker, or {} if it sets no limit."""
-        if self.is_resident:
-            return self._compute_memory_budgets()
-        limits_bytes = self.workers.memory_limits()
-        if not (self._has_streamed_state and all(map(limits_bytes.get, workers))):
-            return {}
-        load_per_memory = total_bytes / sum(limits_bytes[worker] for worker in workers)
-        return {w: _MAX_STATE_EXCESS * load_per_memory * limits_bytes[w] for w in workers}
-
     def _is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
         placed = self.blocks.placed
-        if not self._speeds.is_uneven(self._available_threads(), placed):
+        if self._has_streamed_state or not self._speeds.is_uneven(
+            self._available_threads(), placed
+        ):
             return True
         return self.choose_workers({block: (at,) for block, at in placed.items()}) == placed
 
@@ -456,11 +453,11 @@ class ClusterExecutor(Executor):
             worker = record.worker
             blocks = record.column_blocks
             busy_s[worker] += record.busy_s
-            # Taking over blocks is slow once, since they may have to be read and their state
-            # rebuilt. If a worker lost them for that, so would the next one, without end.
-            if any(self._evaluated_by.setdefault(block, worker) != worker for block in blocks):
-                self._evaluated_by |= dict.fromkeys(blocks, worker)
-            else:
+            # A task that takes over blocks may have to read them first. Timing it would make each
+            # worker that receives blocks look slow, so that they would never stop moving.
+            is_takeover = any(self._evaluated_by.get(block, worker) != worker for block in blocks)
+            self._evaluated_by |= dict.fromkeys(blocks, worker)
+            if not is_takeover:
                 timed_s[worker] += record.busy_s
                 timed_bytes[worker] += sum(map(self._column_block_nbytes.__getitem__, blocks))
         threads = self.workers.threads

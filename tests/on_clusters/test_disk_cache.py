@@ -134,7 +134,8 @@ def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
 
 
 @pytest.mark.stragglers
-def test_blocks_settle_again_after_one_slow_task(rows, monkeypatch):
+@each_model
+def test_blocks_settle_again_after_one_slow_task(rows, model, monkeypatch):
     """The timings are made up: a block takes a second, and twenty on a worker that took it over."""
     evaluated_by = {}
     n_taken_over = []  # for each task
@@ -145,14 +146,15 @@ def test_blocks_settle_again_after_one_slow_task(rows, monkeypatch):
         worker = record.worker
         n_taken_over.append(sum(evaluated_by.get(block, worker) != worker for block in blocks))
         evaluated_by.update(dict.fromkeys(blocks, worker))
-        slowdown = 3.0 if len(n_taken_over) == 7 else 1.0
+        slowdown = 3.0 if len(n_taken_over) == 3 else 1.0
         busy_s = slowdown * len(blocks) + 19.0 * n_taken_over[-1]
         return nodes, [record._replace(busy_s=busy_s)], nbytes
 
     monkeypatch.setattr(BlockManager, "read_results", with_timings)
     rows.X = rows.X.rechunk({0: 100}, method="tasks")
-    fit(HistGradientBoostingClassifier(max_iter=4, max_depth=3), rows)
-    assert 0 < sum(n_taken_over) <= 6
+    fit(model, rows)
+    # Three blocks leave and return, unless their states would have to be rebuilt.
+    assert sum(n_taken_over) == (6 if isinstance(model, LogisticRegression) else 0)
 
 
 def test_streamed_states_are_shared_with_a_worker_that_returns(client, rows):
