@@ -712,7 +712,9 @@ def _evaluate_shard(
         number: source if callable(source) else cut_block(number, *source)
         for number, source in held.items()
     }
-    blocks = BlockStream(sources, steps, context.open_states(), context.n_ahead, context.has_room)
+    blocks = BlockStream(
+        sources, steps, context.open_states(), context.n_ahead, context.request_room
+    )
     try:
         result = query.evaluate_shard(n_blocks, blocks, get_worker().address)
     except StaleBlockError:

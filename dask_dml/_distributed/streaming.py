@@ -132,8 +132,8 @@ class StreamContext(NamedTuple):
                 states.pop(number, None)
         return states
 
-    def has_room(self) -> bool:
-        """Whether this worker should keep one more state, which Dask could not spill to disk."""
+    def request_room(self) -> bool:
+        """Return whether this worker may keep one more state, and report repeated refusals."""
         is_standing_in = get_worker().address != self.worker
         if is_standing_in or self.get_store is None:
             return False

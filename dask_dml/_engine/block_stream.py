@@ -29,14 +29,14 @@ class BlockStream:
     - ``states``: the values of stateful steps, by block and then by the index of the step. They
       outlive the stream, which adds those that are missing.
     - ``n_ahead``: see `read_ahead`.
-    - ``has_room``: tells whether there is memory for the state of one more block.
+    - ``request_room``: tells whether there is memory for the state of one more block.
     """
 
     sources: Mapping[int, Block | BlockLoader]
     steps: Mapping[int, Sequence[Step]]
     states: dict[int, dict[int, Any]]
     n_ahead: int = READ_AHEAD
-    has_room: Callable[[], bool] = lambda: True
+    request_room: Callable[[], bool] = lambda: True
 
     def __iter__(self) -> Iterator[Block]:
         return map(self._open, self.sources, read_ahead(self.sources.values(), self.n_ahead))
@@ -51,7 +51,7 @@ class BlockStream:
             return loaded
         block = StreamedBlock(number, *loaded)
         for index, step in enumerate(self.steps[number]):
-            is_kept = step.is_stateful and (number in self.states or self.has_room())
+            is_kept = step.is_stateful and (number in self.states or self.request_room())
             values = self.states.setdefault(number, {}) if is_kept else {}
             if index not in values:
                 values[index] = step(block)
