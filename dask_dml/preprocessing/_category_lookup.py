@@ -13,7 +13,7 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._data.columns.category_keys import ABSENT
+from dask_dml._data.columns.category_keys import ABSENT, hash_names
 from dask_dml._data.distinct_values import CodeLookup, Values, are_numbers, pack_values
 from dask_dml._data.dtypes import read_categories
 
@@ -25,15 +25,17 @@ class CategoryLookup:
         is_missing = pd.isna(categories)
         positions = np.flatnonzero(~is_missing).astype(np.int32)
         known = _pack(categories[positions])
-        self._lookup = CodeLookup(known, positions)
-        self._is_text = isinstance(known, pa.Array)
+        self._is_text = isinstance(known, pa.Array) and len(known) > 0
+        # Hashes keep long names out of the task graph.
+        self._lookup = CodeLookup(hash_names(known) if self._is_text else known, positions)
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
     def locate(self, column: pd.Series[Any]) -> NDArray[np.int32]:
         """Return the position of each row's category, or `ABSENT` if it is unknown."""
         codes: NDArray[np.integer[Any]]
         if self._is_text:
-            codes, values = read_categories(column)
+            codes, names = read_categories(column)
+            values = hash_names(names)
         else:
             codes, distinct = pd.factorize(column)
             values = _pack(np.asarray(distinct))
