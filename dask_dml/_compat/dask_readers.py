@@ -35,7 +35,6 @@ class CsvRead(NamedTuple):
     block_bytes: int | None
     column_fraction: float
     row_bytes: int  # of the parsed columns, without the characters of text
-    checksum: str
 
 
 class MappedRead(NamedTuple):
@@ -94,11 +93,10 @@ def _describe_csv(node: FromMapProjectable, blocks: Sequence[Task]) -> CsvRead:
         block_bytes=None if None in lengths_bytes else max(lengths_bytes),
         column_fraction=len(node.columns) / max(len(node.operand("user_meta").columns), 1),
         row_bytes=sum(map(_count_value_bytes, dtypes)),
-        checksum=node._name,
     )
 
 
 def _count_value_bytes(dtype: object) -> int:
     if isinstance(dtype, pd.CategoricalDtype):
-        return 1
+        return 1  # the smallest code
     return getattr(dtype, "itemsize", _POINTER_BYTES)

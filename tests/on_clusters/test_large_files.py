@@ -101,6 +101,10 @@ def test_short_values_of_a_csv_file_count_with_their_parsed_size(client, tmp_pat
         delayed_partitions(flags)
     assert delayed_partitions(flags[["a"]])
     assert delayed_partitions(dd.read_csv(path, blocksize=None, dtype="int8"))
+    with path.open("r+b") as file:  # Later rows are longer, and so there are fewer.
+        file.seek(8_000_000)
+        file.write(b"1000,1000,1000,1000\n" * 5_600_001)
+    assert delayed_partitions(dd.read_csv(path, blocksize=None))
 
 
 def test_an_error_about_memory_names_a_large_file_that_was_not_refused(client, tmp_path):

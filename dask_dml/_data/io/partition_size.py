@@ -39,8 +39,9 @@ _IDLE_WORKER_BYTES = 200_000_000
 _ORDINARY_READ_BYTES = 150_000_000
 # The compression ratio of a file is estimated from this much of its text.
 _SAMPLE_BYTES = 2**23
-# The length of its rows is estimated from this much.
-_HEAD_BYTES = 2**20
+# The length of its rows is estimated from this many pieces of this size.
+_N_PROBES = 4
+_PROBE_BYTES = 2**16
 # Arrow's table and the DataFrame that is made from it exist at the same time.
 _PARQUET_COPIES = 2
 # Our CSV reader holds the bytes of a file, the decoded text and its UTF-8 form.
@@ -161,12 +162,12 @@ def _measure_dask_parquet(read: ParquetRead) -> _Partition:
     return partition._replace(is_filtered=read.is_filtered)
 
 
-@lru_cache(maxsize=16)
+# This is not cached, since Dask's name for the read misses a change at the end of a file.
 def _measure_dask_csv(read: CsvRead) -> _Partition:
     path, file_bytes = _select_largest_file(read.filesystem, read.paths)
     text_bytes = _estimate_text_bytes(read.filesystem, path, read.compression, file_bytes)
     block_bytes = min(text_bytes, read.block_bytes or text_bytes)
-    n_rows = block_bytes * _estimate_rows_per_byte(read.filesystem, path, read.compression)
+    n_rows = block_bytes * _estimate_rows_per_byte(read, path, text_bytes)
     # Short values take far more room once they are parsed.
     parsed_bytes = max(block_bytes * read.column_fraction, _PARSED_COPIES * n_rows * read.row_bytes)
     return _Partition(
@@ -176,13 +177,19 @@ def _measure_dask_csv(read: CsvRead) -> _Partition:
     )
 
 
-def _estimate_rows_per_byte(
-    filesystem: AbstractFileSystem, path: str, compression: str | None
-) -> float:
-    with filesystem.open(path, compression=compression) as stream:
-        head: bytes = stream.read(_HEAD_BYTES)
-    unquoted = b"".join(head.split(b'"')[::2])
-    return unquoted.count(b"\n") / max(len(head), 1)
+def _estimate_rows_per_byte(read: CsvRead, path: str, text_bytes: int) -> float:
+    """Return the lowest density of rows in a few places, since they may grow longer."""
+    if read.compression or text_bytes < _N_PROBES * _PROBE_BYTES:
+        return 0.0  # The file cannot be probed, or is too small to matter.
+    densities = []
+    with read.filesystem.open(path) as stream:
+        for probe in range(_N_PROBES):
+            stream.seek(probe * text_bytes // _N_PROBES)
+            text = stream.read(_PROBE_BYTES)
+            # Line breaks between quotes end no row, but only the start shows which quotes open.
+            unquoted = b"".join(text.split(b'"')[::2]) if probe == 0 else text
+            densities.append(sum(map(bool, unquoted.splitlines())) / _PROBE_BYTES)
+    return min(densities)
 
 
 def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -> tuple[str, int]:
