@@ -18,7 +18,6 @@ from sklearn.utils.multiclass import type_of_target
 from dask_dml._compat.sklearn import validate_params
 from dask_dml._data.columns.cross_fitting import with_random_groups
 from dask_dml._data.columns.encoders import GROUP_COLUMN
-from dask_dml._data.columns.summaries import MAX_TARGET_CATEGORIES
 from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
 from dask_dml._data.columns.target_sums import (
     MAX_TARGET_CLASSES,
@@ -54,8 +53,8 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
     deterministic for a given partitioning. ``cv`` must then be a number of folds up to 10, or a
     `KFold` or `StratifiedKFold` with ``shuffle=True``. Only the splitter's ``n_splits`` is used.
 
-    For Dask data, the columns share room for 400,000 categories equally, but each has at least
-    50,000. Beyond that, the rarest get the overall target mean, like unseen ones, with a warning.
+    For Dask data, a column keeps the categories that fit in an equal share of 32 MB, but at least
+    50,000. The rarest of any more get the overall target mean, like unseen ones, with a warning.
     An integer target with more than 100 distinct values is treated as continuous.
 
     Examples
@@ -99,14 +98,14 @@ class TargetEncoder(Encoder, sklearn.preprocessing.TargetEncoder):
 
     def _warn_of_uncounted(self, X: SurrogateSample) -> None:
         problems = {
-            str(name): f"only its {len(known):,} most frequent categories are encoded"
-            for name, known in zip(X.columns, self.categories_, strict=True)
-            if not X.is_counted[name]
+            str(name): f"only its {X.counted[name].nunique():,} most frequent values were counted"
+            for name, is_counted in X.selected_is_counted.items()
+            if not is_counted
         }
         warn_of_columns(
             problems,
-            "TargetEncoder gives the rarest categories the overall mean, to limit its memory. To "
-            f"keep up to {MAX_TARGET_CATEGORIES:,} of a column, give it an encoder of its own.",
+            "TargetEncoder gives the rarest categories the overall mean, to limit its memory. A "
+            "column keeps more if it has an encoder of its own, or shorter values.",
         )
 
     def _sum_by_category(self, X: SurrogateSample) -> list[TargetSums]:

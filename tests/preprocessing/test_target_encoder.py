@@ -81,7 +81,7 @@ def test_datasets_bring_their_target(tmp_path):
 
 @pytest.mark.slow
 def test_frequent_categories_are_kept_if_there_are_very_many(monkeypatch):
-    monkeypatch.setattr(summaries, "MAX_TARGET_CATEGORIES", 50_000)
+    monkeypatch.setattr(summaries, "CATEGORY_BUDGET_BYTES", 0)
     rare = [f"id-{i}" for i in range(60_000)]
     frame = pd.DataFrame({"id": ["often"] * 500 + rare, "y": [1.0] * 500 + [0.0, 0.5] * 30_000})
     lazy = dd.from_pandas(frame, npartitions=3)
@@ -175,12 +175,12 @@ def test_given_categories_and_a_target_in_memory():
 
 def test_few_columns_keep_more_categories_and_lost_ones_are_reported(monkeypatch):
     monkeypatch.setattr(summaries, "MAX_COUNTED_CATEGORIES", 10)
-    monkeypatch.setattr(summaries, "MAX_TARGET_CATEGORIES", 60)
+    monkeypatch.setattr(summaries, "CATEGORY_BUDGET_BYTES", 20_000)
     rows = np.arange(500)
     table = pd.DataFrame({"customer": rows % 50, "shop": rows % 3, "y": np.sin(rows)})
     frame = dd.from_pandas(table, npartitions=2)
     alone = TargetEncoder().fit(frame[["customer"]], frame["y"])
     expected = sklearn.preprocessing.TargetEncoder().fit(table[["customer"]], table["y"])
     np.testing.assert_allclose(alone.encodings_, expected.encodings_)
-    with pytest.warns(UserWarning, match="'customer': only its 30 most frequent .* encoded$"):
+    with pytest.warns(UserWarning, match=r"'customer': only its \d\d most frequent .* counted$"):
         TargetEncoder().fit(frame[["customer", "shop"]], frame["y"])

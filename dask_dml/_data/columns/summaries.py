@@ -35,10 +35,9 @@ from dask_dml._matrix.statistics import ColumnStatistics, value_statistics
 # quantile is below 2 % for the smallest sample, and below 0.5 % for the largest.
 _SAMPLE_VALUES = 2**21
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS = 2**12, 2**16
-# At most this many categories are counted in a column whose value counts were requested.
+# At most this many categories are counted in a column whose value counts were requested. One
+# with target sums keeps more, if they fit in an equal share of the budget below.
 MAX_COUNTED_CATEGORIES = 50_000
-# Columns that are counted for their target sums may share this many categories instead.
-MAX_TARGET_CATEGORIES = 400_000
 # The categories of all other columns share this much memory, with their names and target sums.
 CATEGORY_BUDGET_BYTES = 32_000_000
 _NO_ROWS = ColumnStatistics()
@@ -352,7 +351,8 @@ def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> 
     """Return how many categories a column keeps if its value counts were requested."""
     if categories.target is None:
         return MAX_COUNTED_CATEGORIES
-    return max(MAX_COUNTED_CATEGORIES, MAX_TARGET_CATEGORIES // len(options.counted))
+    n_fitting = categories.count_fitting(CATEGORY_BUDGET_BYTES / len(options.counted))
+    return max(n_fitting, MAX_COUNTED_CATEGORIES)
 
 
 def evict_rare_categories(columns: dict[str, NonNumericSummary], options: SummaryOptions) -> None:
