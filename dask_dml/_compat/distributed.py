@@ -337,8 +337,17 @@ def install_scheduler_plugin(client: Client, module: str, class_name: str) -> No
 
 
 def cancel_keys(client: Client, keys: Iterable[Any]) -> None:
-    """Cancel tasks that a client has submitted, even if their futures are lost."""
-    client.cancel([Future(key, client) for key in keys])
+    """Cancel tasks that a client has submitted, even if their futures are lost.
+
+    Tasks that depend on them are left alone. `Client.cancel` follows those, and the scheduler drops
+    the client, with all its results, if it reaches one that has no future.
+    """
+
+    async def release() -> None:
+        for key in keys:
+            client._release_key(key)
+
+    client.sync(release)
 
 
 def fetch_workers(client: Client) -> dict[str, dict[str, Any]]:

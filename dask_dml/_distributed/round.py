@@ -205,9 +205,8 @@ class ClusterRound(Generic[A]):
         for future in chain.from_iterable(self._submitting.values()):
             future.release()
         # Ctrl-C may have struck between submitting a task and storing its future, so we also cancel
-        # by key. We skip this for vertically partitioned data, where an attempt consists of several
-        # tasks and the intermediate ones must not be cancelled.
-        if live and is_connected(client) and not self._executor.blocks.has_column_parts:
+        # by key.
+        if live and is_connected(client):
             cancel_keys(client, [(*self._key, *key) for key in live])
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:

@@ -188,7 +188,7 @@ def test_client_run_as_a_loop_callback(client, worker):
     wait_until(lambda: hasattr(worker, "was_run"), "the function has run")
 
 
-def test_future_constructor_finds_a_submitted_task(client):
+def test_client_release_key_cancels_a_submitted_task(client):
     future = client.submit(int, key=("pending", 0), resources={"nowhere": 1})
     compat.cancel_keys(client, [("pending", 0)])
     assert future.cancelled()
@@ -539,3 +539,12 @@ def test_cancelling_a_shielded_gather_leaves_the_others_alone(client):
 
     for n_steps in range(20):
         assert compat.in_loop(client, cancel_one(n_steps)).result(DEADLINE_S) == [2, 3]
+
+
+def test_cancelling_a_key_in_the_middle_of_a_graph_keeps_the_clients_other_results(client):
+    kept = client.submit(abs, -1)
+    first = client.submit(abs, -2)
+    last = client.compute(dask.delayed(abs)(dask.delayed(abs)(first)), optimize_graph=False)
+    assert last.result() == 2
+    compat.cancel_keys(client, [first.key])
+    assert client.submit(max, kept, 0).result(timeout=30) == 1

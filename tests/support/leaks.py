@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from distributed import Future, Nanny, Status
+from distributed import Nanny, Status
 from distributed.utils import get_mp_context
 
+from dask_dml._compat.distributed import cancel_keys
 from support.clusters import wait_until
 from support.spies import ANY_WORKER, CHUNK, Spy, run_watched_command, spill_everything
 
@@ -176,7 +177,7 @@ class WatchedCluster:
                 yield client
                 client.run(spill_everything)
             finally:
-                client.cancel([Future(key, client) for key in [*client.futures]])
+                cancel_keys(client, [*client.futures])
                 wait_until(lambda: not self.cluster.scheduler.tasks, "no task is left")
 
     def run_command(self, *arguments, status=0):
