@@ -19,6 +19,7 @@ import numpy as np
 from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
+from distributed import futures_of
 from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import run_without_waiting
@@ -94,7 +95,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
         sizes = [_estimate_nbytes(opened[n], grid) for n, grid in zip(lazy, grids, strict=True)]
         must_persist = client is not None and (needs_cluster(graph) or _is_shuffled(graph, grids))
         if must_persist or sum(map(max, run(sizes, is_local=False))) <= budget_bytes:
-            cached_parts = iter(dask.persist(*parts))
+            cached_parts = iter(_persist_parts(parts))
         else:
             cached_parts = iter(
                 _write_parts(parts, graph, files.enter_context(_temporary_prefix(client)))
@@ -105,6 +106,18 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
             grid[index] = next(cached_parts)
         cached[n] = _assemble(opened[n], grid)
     return cached
+
+
+def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
+    """Load chunks or partitions, and wait, so that a failed read does not fail every fit anew."""
+    persisted: Sequence[Delayed] = dask.persist(*parts)
+    try:
+        run([delayed(id, pure=False)(part) for part in persisted], is_local=False)
+    except BaseException:
+        for future in futures_of(persisted):  # The traceback would keep them.
+            future.release()
+        raise
+    return persisted
 
 
 def _to_parts(values: Any) -> NDArray[Any]:

@@ -137,3 +137,17 @@ def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
     monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
     monkeypatch.delattr(keeping, "_write_parts")
     assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8
+
+
+@pytest.mark.slow
+def test_a_search_raises_the_error_of_an_unreadable_source_and_leaves_no_tasks(client):
+    """The fixture `client` looks for tasks that are left."""
+
+    def read(block):
+        raise OSError("the file is gone")
+
+    rows = np.random.default_rng(0).normal(size=(400, 3))
+    X = da.from_array(rows, chunks=(100, 3)).map_blocks(read, meta=rows[:0])
+    search = GridSearchCV(LogisticRegression(), {"C": [1, 2]}, cv=3, return_train_score=True)
+    with pytest.raises(OSError, match="the file is gone"):
+        search.fit(X, rows[:, 0] > 0)
