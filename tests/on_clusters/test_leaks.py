@@ -533,6 +533,10 @@ def test_horizontal_parties_send_less_than_a_byte_for_each_row(watched, tmp_path
     for store in stores:
         dml.write_dataset(store, table[FEATURES], table[target_of(model)])
     with watched.watch():
+        # Workers of the same party may exchange rows, so each party keeps only one.
+        for party in ROWS_OF:
+            for nanny in watched.list_nannies(party)[1:]:
+                watched.remove(nanny)
         dataset = dml.open_dataset(stores, join="rows", owners=[*ROWS_OF])
         model.fit(dataset).score(dataset)
     assert max(watched.count_received_bytes().values()) < n_rows
