@@ -566,6 +566,8 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
 
 
 def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
+        return np.empty(0, np.int32), text.combine_chunks()
     encoded = text.dictionary_encode().combine_chunks()
     indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
     return indices.to_numpy(), encoded.dictionary
