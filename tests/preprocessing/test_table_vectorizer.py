@@ -33,7 +33,7 @@ def make_orders(n=N, seed=0):
     orders = pd.DataFrame(
         {
             "order_id": np.arange(n) + 10_000,
-            "merchant": pd.Series(rng.zipf(1.3, n) % 300).map("m{}".format),
+            "merchant": pd.Series(rng.zipf(1.3, n) % 400).map("m{}".format),
             "country": rng.choice(["NL", "DE", None], n),
             "amount": rng.lognormal(3.0, 1.5, n),
             "height": np.where(rng.random(n) < 0.1, np.nan, rng.normal(2.0, 0.3, n)),
