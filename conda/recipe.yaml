@@ -37,7 +37,7 @@ requirements:
     - numba >=0.61,<1
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
-    - pandas >=3.0,<4
+    - pandas >=3.0.1,<4
     - psutil >=5.9,<8
     - pyarrow >=24
     - scikit-learn >=1.9,<2
