@@ -22,9 +22,6 @@ from . import recommendation as recommendation
 from . import wrappers as wrappers
 from ._base.io import ingest as ingest
 from ._base.io import read_frame as read_frame
-from ._base.jobs import Job as Job
-from ._base.jobs import attach as attach
-from ._base.jobs import submit as submit
 from ._base.open_dataset import open_dataset as open_dataset
 from ._base.persistence import load_model as load_model
 from ._base.persistence import save as save
@@ -36,6 +33,9 @@ from ._data.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._data.parties.join import JoinedRows as JoinedRows
 from ._engine.checkpoint import Checkpoint as Checkpoint
 from ._export.files import export as export
+from ._jobs.api import Job as Job
+from ._jobs.api import attach as attach
+from ._jobs.api import submit as submit
 from ._monitoring.progress_bar import ProgressBar as ProgressBar
 from ._supervision.policy import FaultPolicy as FaultPolicy
 from ._utils.version import __version__ as __version__

@@ -30,7 +30,6 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.runtime import default_runtime
 from dask_dml._base.supervision import supervised
 from dask_dml._data.block_source import DaskSource, dask_source
@@ -58,6 +57,7 @@ from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions

@@ -20,7 +20,6 @@ from sklearn.base import is_classifier
 from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml import ensemble, linear_model, open_dataset
-from dask_dml._base.jobs import attach, submit
 from dask_dml._base.persistence import load_model, save
 from dask_dml._base.runtime import default_runtime
 from dask_dml._cli.common import (
@@ -56,6 +55,7 @@ from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.overwrite import check_free
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._jobs.api import attach, submit
 from dask_dml._supervision.client import current_client
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import shows_progress_bars

@@ -29,7 +29,6 @@ from dask_dml._compat.distributed import (
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed.block_manager import BlockManager, Holders, TaskRecord
-from dask_dml._distributed.driver import current_driver
 from dask_dml._distributed.link import Link, measure_link
 from dask_dml._distributed.load_balancer import (
     MAX_SHARDS,
@@ -46,6 +45,7 @@ from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import Shard, TaskSubmitter, new_run_id
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.query import (
     Block,
     ChainQuery,

@@ -266,7 +266,7 @@ class StaleReplica(BaseException):
 
 
 class ReplicaStore(Protocol):
-    """Keeps states for the successor of a driver; see `dask_dml._distributed.driver.Replicas`."""
+    """Keeps states for the successor of a driver; see `dask_dml._jobs.driver.Replicas`."""
 
     def make_key(self, token: str) -> str: ...
     def get(self, key: str) -> bytes | None: ...

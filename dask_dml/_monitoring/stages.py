@@ -18,9 +18,9 @@ from weakref import WeakSet, ref
 
 from distributed import Client
 
-from dask_dml._distributed.driver import EventForwarder, current_driver
 from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.job_context import EventForwarder, current_driver
 from dask_dml._engine.loop import Callback, FitEnded, RunSpec, StageStarted
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History

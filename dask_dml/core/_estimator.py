@@ -25,7 +25,6 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import Storable, get_object_state
 from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._base.set_output import RowTransformer
@@ -39,7 +38,6 @@ from dask_dml._data.dtypes import default_names
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
-from dask_dml._distributed.driver import current_driver
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
@@ -51,11 +49,13 @@ from dask_dml._engine.checkpoint import (
     describe_fit,
 )
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, EncodeTarget
+from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.local_sgd import DescentState, LocalDescent
 from dask_dml._engine.loop import Callback, RunSpec, run
 from dask_dml._engine.query import A, Executor, Query, RoundResult, Step
 from dask_dml._engine.solver import Solver
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.history import Diagnosis, History, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument

@@ -24,7 +24,6 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
@@ -40,6 +39,7 @@ from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, 
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._data.distinct_values import CodeLookup
 from dask_dml._data.inputs import open_rows
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
 from dask_dml.feature_extraction._embedding import TextEmbedder

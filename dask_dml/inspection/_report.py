@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.jobs import near_workers
 from dask_dml._data.dtypes import default_names
+from dask_dml._jobs.placement import near_workers
 from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._utils.display import plain_json

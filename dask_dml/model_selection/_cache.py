@@ -39,8 +39,8 @@ from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._data.zarr.overwrite import check_checkpoint_folder
-from dask_dml._distributed.driver import Replicas
 from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._jobs.driver import Replicas
 from dask_dml._supervision.client import worker_folder
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import resolve_path

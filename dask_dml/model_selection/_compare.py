@@ -15,10 +15,10 @@ from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
 from dask_dml._base.interop import takes_lazy_data, to_memory
-from dask_dml._base.jobs import near_workers
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._jobs.placement import near_workers
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels

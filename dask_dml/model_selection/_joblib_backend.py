@@ -65,7 +65,7 @@ from dask_dml._data.indexing import DatasetRows, select_rows
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.packing import pack_call
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._distributed.driver import current_driver
+from dask_dml._engine.job_context import current_driver
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.client import is_in_task
 from dask_dml._supervision.scope import using_cluster

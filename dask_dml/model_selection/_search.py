@@ -23,7 +23,6 @@ from sklearn.utils.metaestimators import available_if
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
 from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
-from dask_dml._base.jobs import FitsNearWorkers, near_workers
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
     get_search_base,
@@ -37,8 +36,9 @@ from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import widen_and_fill
 from dask_dml._data.parse_warnings import warned_once
-from dask_dml._distributed.driver import current_driver
 from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._engine.job_context import current_driver
+from dask_dml._jobs.placement import FitsNearWorkers, near_workers
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._utils.param_validation import (
     AboveOne,

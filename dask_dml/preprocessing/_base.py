@@ -36,7 +36,6 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
@@ -69,6 +68,7 @@ from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.io.file_schema import CsvOptions
 from dask_dml._data.io.notation import get_decimals
 from dask_dml._data.io.read_frame import are_table_files, open_for_model
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
 from dask_dml._matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
 from dask_dml._monitoring.stages import track_call

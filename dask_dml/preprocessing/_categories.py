@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import in_container
 from dask_dml._data.columns.category_keys import ABSENT
@@ -33,6 +32,7 @@ from dask_dml._data.dask_arrays import delayed_chunks, ravel_column
 from dask_dml._data.dask_frames import is_dask_frame, map_partitions
 from dask_dml._data.distinct_values import CodeLookup, PartialCounts, factorise_values, pack_values
 from dask_dml._data.dtypes import as_pandas
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError
 

@@ -20,7 +20,6 @@ from sklearn.utils.validation import (
 )
 
 from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.jobs import FitsNearWorkers
 from dask_dml._base.persistence import SavedWhole
 from dask_dml._base.set_output import RowTransformer
 from dask_dml._data.columns.cross_fitting import (
@@ -66,6 +65,7 @@ from dask_dml._data.io.file_schema import CsvOptions, list_files
 from dask_dml._data.io.notation import get_decimals, get_notations
 from dask_dml._data.io.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._data.parse_warnings import warn_of_columns
+from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.stages import track_call
 from dask_dml._supervision.client import cluster_client
 from dask_dml._utils.param_validation import check_choice, with_parameters

@@ -40,7 +40,7 @@ import dask_dml
 from dask_dml._compat import distributed as compat
 
 PACKAGE = Path(dask_dml.__file__).parent
-PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py", "job_board.py"}
+PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py", "board.py"}
 
 
 class Recorder(SchedulerPlugin):

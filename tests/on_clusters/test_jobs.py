@@ -166,7 +166,7 @@ def test_another_worker_continues_if_the_driver_is_lost(client, problem, local, 
         """Pauses in each round until its state has been copied, and again until it is killed."""
 
         def fit(self, X, y):
-            from dask_dml._distributed.driver import current_driver
+            from dask_dml._engine.job_context import current_driver
 
             replicas = current_driver().replicas
             self.callbacks = [*self.callbacks, lambda e: replicas.is_restarted or pause(e)]

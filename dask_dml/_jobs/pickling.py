@@ -27,6 +27,7 @@ from distributed import Client, Future, futures_of
 from dask_dml._data.dask_arrays import LazyRows
 from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._data.parties.access import Locked, access_error
+from dask_dml._engine.job_context import ignore_event
 
 # The attributes in which this package keeps what it knows about a dask frame.
 _FRAME_NOTES = ("_lengths", "_transformed")
@@ -245,7 +246,3 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
     for estimator, name, value in lazy:
         vars(estimator)[name] = value
     return Result(shared, private, states)
-
-
-def ignore_event(event: Any) -> None:
-    """Do nothing. This replaces a callback in a process that cannot reach the real one."""

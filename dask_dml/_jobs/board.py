@@ -24,7 +24,9 @@ from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
 from dask_dml._compat.distributed import TaskState, dumps, loads, run_on_worker
-from dask_dml._distributed.driver import (
+from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
+from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
+from dask_dml._jobs.driver import (
     CANCELLED,
     ERROR,
     PENDING,
@@ -35,8 +37,6 @@ from dask_dml._distributed.driver import (
     pickle_error,
     start_driver,
 )
-from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
-from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, WorkerPackageError

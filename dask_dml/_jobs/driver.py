@@ -22,10 +22,8 @@ from collections import Counter
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Any, NamedTuple, Self
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import cloudpickle
 from distributed import Client, Status, Worker
@@ -39,9 +37,10 @@ from dask_dml._compat.distributed import (
     run_on_worker,
     using_client,
 )
-from dask_dml._distributed.job_pickle import ReceivedCall, ignore_event
 from dask_dml._engine.checkpoint import StaleReplica
+from dask_dml._engine.job_context import EventForwarder, current_driver, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._jobs.pickling import ReceivedCall
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.version import __version__
 from dask_dml._utils.warning_redirect import redirect_warnings
@@ -119,44 +118,12 @@ class CannotDriveError(ClusterError):
     """The call cannot run on a worker. This is known before any of it has run."""
 
 
-_driver: ContextVar[Driver | None] = ContextVar("driver", default=None)
-
-
-def current_driver() -> Driver | None:
-    """Return the driver on whose behalf this code runs, or None if it is not part of a job."""
-    return _driver.get()
-
-
 def start_driver(version: str, assignment: Assignment, dask_worker: Worker) -> None:
     """Start a driver in the background. This runs in the worker's event loop."""
     if version != __version__:
         raise ClusterError(f"it has dask_dml {__version__}, not {version}")
     driver = Driver(dask_worker, assignment)
     threading.Thread(target=driver.supervise, name="dml-driver-reports", daemon=True).start()
-
-
-@dataclass(frozen=True, eq=False)
-class EventForwarder:
-    """A callback that sends the events of a fit to a callback or progress bar in the client."""
-
-    driver: Driver
-    receiver: int | str
-
-    def __call__(self, event: Event) -> None:
-        self.driver.check_stopped()
-        # The totals are left out, because they can be large: histograms or a sample of the rows.
-        if isinstance(event, RoundEnded):
-            event = replace(event, result=replace(event.result, total=None, placement=None))
-        elif isinstance(event, FitStarted):
-            summary: Any = event.summary
-            event = replace(event, summary=replace(summary, total=None, placement=None))
-        self.driver.send(EventMessage(self.receiver, event))
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        return self  # `sklearn.clone` copies the callbacks of an estimator
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (ignore_event,)  # This unpickles as a no-op: tasks cannot reach the driver.
 
 
 class Driver:
@@ -175,6 +142,17 @@ class Driver:
         """Queue a message for the client."""
         self._messages.append(cloudpickle.dumps(message))
 
+    def forward(self, receiver: int | str, event: Event) -> None:
+        """Send an event to the client."""
+        self.check_stopped()
+        # The totals are left out, because they can be large: histograms or a sample of the rows.
+        if isinstance(event, RoundEnded):
+            event = replace(event, result=replace(event.result, total=None, placement=None))
+        elif isinstance(event, FitStarted):
+            summary: Any = event.summary
+            event = replace(event, summary=replace(summary, total=None, placement=None))
+        self.send(EventMessage(receiver, event))
+
     def check_stopped(self) -> None:
         """Raise KeyboardInterrupt if the job was cancelled or this driver has been replaced."""
         if self._should_stop.is_set():
@@ -183,11 +161,11 @@ class Driver:
     # -- the thread that runs the call ------------------------------------------------------
 
     def _work(self) -> None:
-        _driver.set(self)
         handler, package_logger = _LogForwarder(self), logging.getLogger("dask_dml")
         package_logger.addHandler(handler)
         try:
             with (
+                driven_by(self),
                 redirect_warnings(lambda *warning: self.send(WarningMessage(*warning))),
                 closing(_OutputForwarder(self)),
                 connect_from_worker(self._worker) as client,

@@ -1,9 +1,4 @@
-"""Moves a fit to a worker if the client is far away, and lets clients start and collect jobs.
-
-`near_workers` and `FitsNearWorkers` wrap the public functions and methods that fit models. A
-wrapped call either runs in this process, or becomes a `Job` that this process only watches. In both
-cases it runs in one supervised scope.
-"""
+"""Lets clients start and collect jobs."""
 
 from __future__ import annotations
 
@@ -14,21 +9,13 @@ import pickle
 import sys
 import time
 import uuid
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from functools import partial, wraps
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
-import dask
-import sklearn
-from dask.base import is_dask_collection
-from dask.sizeof import sizeof
 from dask.utils import parse_timedelta
 from distributed import Client
 
@@ -42,12 +29,13 @@ from dask_dml._compat.distributed import (
     is_connected,
     is_reconnecting,
     reconnecting_for,
-    runs_its_workers,
 )
-from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.inputs import get_parties
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._distributed.driver import (
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._jobs.board import NAME, JobBoard, JobSettings
+from dask_dml._jobs.call import Call
+from dask_dml._jobs.driver import (
     CANCELLED,
     FINISHED,
     PENDING,
@@ -57,35 +45,24 @@ from dask_dml._distributed.driver import (
     Message,
     OutputMessage,
     WarningMessage,
-    current_driver,
     unpickle_error,
 )
-from dask_dml._distributed.job_board import NAME, JobBoard, JobSettings
-from dask_dml._distributed.job_pickle import PickledCall, Result, pickle_call, unpickle_result
-from dask_dml._distributed.link import measure_link
-from dask_dml._distributed.locality import read_small_bytes
-from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._jobs.pickling import PickledCall, Result, pickle_call, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,
-    cluster_client,
     current_client,
     import_on_scheduler,
-    is_in_task,
     wait_for_reply,
 )
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import Scope, current_policy
-from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
-from dask_dml._utils.config import Settings, read_setting, resolve_path
+from dask_dml._supervision.scope import current_policy
+from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import is_url
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, IncompatibleError, NoWorkersError
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -99,10 +76,6 @@ _RETRY_S = 0.5
 _CANCEL_S = 15.0
 # A job travels through the scheduler as one message, and must then fit into one worker's memory.
 _MAX_CALL_BYTES = 1_000_000_000
-_FIT_METHODS = ("fit", "partial_fit", "fit_transform")
-
-# Whether an enclosing call has already decided where the driver runs.
-_is_placed: ContextVar[bool] = ContextVar("is_placed", default=False)
 
 
 def submit(
@@ -160,10 +133,10 @@ def submit(
             f"submit runs the fit on a worker, but the estimator has {runtime}: remove that "
             "runtime, or call fit instead"
         )
-    _refuse_parties([X], "submit")
-    client = _require_client(runtime.client, "submit")
+    refuse_parties([X], "submit")
+    client = require_client(runtime.client, "submit")
     with open_scope(estimator), claim_cluster(client) as claim:
-        return _start(client, _Call(_fit, (estimator, X, y), fit_params), claim.key, name)
+        return start_job(client, Call(_fit, (estimator, X, y), fit_params), claim.key, name)
 
 
 def attach(name: str, client: Client | None = None) -> Job:
@@ -196,7 +169,7 @@ def attach(name: str, client: Client | None = None) -> Job:
     ...     dml.attach("nightly").result()
     Ridge()
     """
-    client = _require_client(client, "attach")
+    client = require_client(client, "attach")
     listing = in_loop(client, call_scheduler(client, "dml_job_list"))
     wait_for_reply(client, listing, current_policy().scheduler_silence_s)
     tokens = listing.result() or {}
@@ -205,7 +178,7 @@ def attach(name: str, client: Client | None = None) -> Job:
     return Job(client, name, tokens[name])
 
 
-def _require_client(client: Any, caller: str) -> Client:
+def require_client(client: Any, caller: str) -> Client:
     chosen: Client | None = client or current_client()
     if chosen is None:
         raise ClusterError(f"{caller} needs a cluster: create a distributed.Client first")
@@ -417,55 +390,12 @@ class _DisconnectedError(FitError):
 # -- starting a job -------------------------------------------------------------------------------
 
 
-@dataclass
-class _Call:
-    """A call to make on a worker, with those settings of the client that affect its result.
-
-    The first argument is the estimator, and the second is the data. The function returns the two
-    parts of a result; see `job_pickle`.
-    """
-
-    function: Callable[..., tuple[Any, Any]]
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
-    settings: Settings = field(default_factory=Settings.capture)
-    annotations: Mapping[str, Any] = field(default_factory=dask.get_annotations)
-    sklearn_config: Mapping[str, Any] = field(default_factory=sklearn.get_config)
-    policy: FaultPolicy = field(default_factory=current_policy)
-
-    def __call__(self) -> tuple[Any, Any]:
-        with (
-            self.settings.applied(),
-            dask.annotate(**self.annotations),
-            sklearn.config_context(**self.sklearn_config),
-            Scope(self.policy),
-        ):
-            estimator, *data = self.args
-            data[:1] = map(_resolve_files, data[:1])
-            named = {n: _resolve_files(v) if n == "X" else v for n, v in self.kwargs.items()}
-            return self.function(estimator, *data, **named)
-
-
-def _names_files(X: Any) -> bool:
-    """Whether X is a path or URL, or a list of them. Other lists of strings are documents."""
-    if isinstance(X, list | tuple):
-        are_files = (_names_files(x) and (is_url(x) or os.path.isfile(resolve_path(x))) for x in X)  # noqa: PTH113 - Path raises for long strings
-        return bool(X) and isinstance(X[0], str | Path) and all(are_files)
-    return isinstance(X, str | Path)
-
-
-def _resolve_files(X: Any) -> Any:
-    if not _names_files(X):
-        return X
-    return [*map(resolve_path, X)] if isinstance(X, list | tuple) else resolve_path(X)
-
-
 def _fit(estimator: Any, X: Any, y: Any, **fit_params: Any) -> tuple[Any, None]:
     estimator.fit(X, y, **fit_params)
     return estimator, None
 
 
-def _start(client: Client, call: _Call, claim: Any, name: str | None) -> Job:
+def start_job(client: Client, call: Call, claim: Any, name: str | None) -> Job:
     """Check that a call can run on a worker, and give it to the job board.
 
     ``claim`` is the key of the task that keeps the cluster from scaling down; see `claim_cluster`.
@@ -504,7 +434,7 @@ def _start(client: Client, call: _Call, claim: Any, name: str | None) -> Job:
     return job
 
 
-def _pickle(call: _Call) -> PickledCall:
+def _pickle(call: Call) -> PickledCall:
     try:
         pickled = pickle_call(call, [*call.args[1:], *call.kwargs.values()])
     except IncompatibleError:
@@ -540,146 +470,7 @@ def _check_shared(client: Client, store: Any, workers: Sequence[str]) -> None:
         )
 
 
-# -- choosing the driver --------------------------------------------------------------------------
-
-
-def near_workers(function: Callable[P, T]) -> Callable[P, T]:
-    """Make a function of an estimator and data run on a worker if the client is far away."""
-
-    @wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as result:
-            return function(*args, **kwargs) if result is None else cast(T, result[0])
-
-    return call
-
-
-class FitsNearWorkers:
-    """Mixin that makes an estimator's `fit` run on a worker if the client is far away."""
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        for name in _FIT_METHODS:
-            if callable(method := vars(cls).get(name)):
-                setattr(cls, name, _wrap_method(cls, name, method))
-
-
-def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(method)
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with _run_remotely_or_stay(
-            partial(_call_method, cls, name), (self, *args), kwargs
-        ) as result:
-            if result is None:
-                return method(self, *args, **kwargs)
-        fitted, returned = result
-        # The parameters remain the caller's own objects, and not copies of them.
-        parameters = {key: vars(self)[key] for key in self.get_params(False) if key in vars(self)}
-        vars(self).clear()
-        vars(self).update(vars(fitted) | parameters)
-        return self if returned is fitted else returned
-
-    return call
-
-
-def _call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, None]:
-    return function(*args, **kwargs), None
-
-
-def _call_method(cls: type, name: str, estimator: Any, /, *args: Any, **kwargs: Any) -> Any:
-    return estimator, getattr(cls, name)(estimator, *args, **kwargs)
-
-
-@contextmanager
-def _run_remotely_or_stay(
-    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> Iterator[tuple[Any, Any] | None]:
-    """Open a call's scope, and yield its result from a worker, or None if it should run here."""
-    with open_scope(args[0] if args else None):
-        is_free = bool(args) and not _is_placed.get() and current_driver() is None
-        result = _try_as_job(function, args, kwargs) if is_free else None
-        token = _is_placed.set(is_free or _is_placed.get())
-        try:
-            yield result
-        finally:
-            _is_placed.reset(token)
-
-
-def _try_as_job(
-    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> tuple[Any, Any] | None:
-    runtime = get_runtime(args[0])
-    client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
-    if client is None:
-        return None
-    try:
-        return _run_as_job(client, _Call(function, args, kwargs))
-    except CannotDriveError as error:
-        if runtime is not None and runtime.driver == "worker":
-            raise
-        warnings.warn(
-            f"the fit is driven from this process, which is slow because "
-            f"{measure_link(client)}. It cannot move to a worker, since {error}. "
-            "Runtime(driver='client') silences this warning",
-            RuntimeWarning,
-            stacklevel=5,
-        )
-        return None
-
-
-def _run_as_job(client: Client, call: _Call) -> tuple[Any, Any]:
-    with claim_cluster(client) as claim:
-        job = _start(client, call, claim.key, None)
-        with job._cancelled_on_error():
-            result = job._collect(math.inf)
-    assert job._call is not None
-    # The caller's generators advance, as if the call had run in this process.
-    for generator, state in zip(job._call.generators, result.random_states, strict=True):
-        generator.set_state(state)
-    return result.shared, result.private
-
-
-def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> Client | None:
-    """Return the client whose cluster should host the driver, or None to keep it here."""
-    driver, given = ("auto", None) if runtime is None else (runtime.driver, runtime.client)
-    if (runtime is not None and runtime.stays_in_client) or is_in_task():
-        return None
-    if driver == "worker":
-        _refuse_parties(data, "Runtime(driver='worker')")
-        return _require_client(given, "Runtime(driver='worker')")
-    client = given or current_client()
-    if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
-        return None
-    if runs_its_workers(client) or any(map(get_parties, data)):
-        return None
-    # Transformers and functions compute wherever Dask's configuration says.
-    if runtime is None and not hasattr(estimator, "runtime") and cluster_client() is None:
-        return None
-    if not _needs_cluster(runtime, estimator, data):
-        return None
-    wait_for_workers(client, partial(fetch_shortage, client), current_policy().wait_for_workers_s)
-    return None if measure_link(client).is_near else client
-
-
-def _needs_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> bool:
-    """Whether a call would use the cluster at all, rather than compute in this process."""
-    if runtime is not None or any(map(_is_lazy, data)):
-        return True
-    # A vectorizer with ``input="filename"`` opens the files in this process.
-    if any(map(_names_files, data[:1])) and getattr(estimator, "input", "") != "filename":
-        return True
-    # Transformers fit in-memory data in this process. Models do so only if the data is small.
-    is_model = isinstance(estimator, Mapping) or any(
-        hasattr(estimator, name) for name in ("runtime", "predict")
-    )
-    return is_model and sum(map(sizeof, data)) > read_small_bytes()
-
-
-def _is_lazy(value: Any) -> bool:
-    return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)
-
-
-def _refuse_parties(data: Sequence[Any], what: str) -> None:
+def refuse_parties(data: Sequence[Any], what: str) -> None:
     if any(map(get_parties, data)):
         raise IncompatibleError(
             f"{what} puts the driver on a worker, where it would see the sums of all parties: "

@@ -1,0 +1,64 @@
+"""What a fit can ask of the job that it is a part of; see `dask_dml._jobs`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, Self
+
+from dask_dml._engine.loop import Event
+
+
+class JobDriver(Protocol):
+    """The driver of a job, which runs on a worker."""
+
+    address: str  # of that worker
+    replicas: Any
+
+    def forward(self, receiver: int | str, event: Event) -> None:
+        """Send an event to the client's callback with this index, or its bar with this name."""
+
+    def check_stopped(self) -> None:
+        """Raise KeyboardInterrupt if the job was cancelled or this driver has been replaced."""
+
+
+_driver: ContextVar[JobDriver | None] = ContextVar("driver", default=None)
+
+
+def current_driver() -> JobDriver | None:
+    """Return the driver on whose behalf this code runs, or None if it is not part of a job."""
+    return _driver.get()
+
+
+@contextmanager
+def driven_by(driver: JobDriver) -> Iterator[None]:
+    """Make the code in this context a part of a job."""
+    token = _driver.set(driver)
+    try:
+        yield
+    finally:
+        _driver.reset(token)
+
+
+@dataclass(frozen=True, eq=False)
+class EventForwarder:
+    """A callback that sends the events of a fit to a callback or progress bar in the client."""
+
+    driver: JobDriver
+    receiver: int | str
+
+    def __call__(self, event: Event) -> None:
+        self.driver.forward(self.receiver, event)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self  # `sklearn.clone` copies the callbacks of an estimator
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (ignore_event,)  # This unpickles as a no-op: tasks cannot reach the driver.
+
+
+def ignore_event(event: Event) -> None:
+    """Do nothing. This replaces a callback in a process that cannot reach the real one."""

@@ -1,0 +1,189 @@
+"""Moves a fit to a worker if the client is far away.
+
+`near_workers` and `FitsNearWorkers` wrap the public functions and methods that fit models. A
+wrapped call either runs in this process, or becomes a `Job` that this process only watches. In both
+cases it runs in one supervised scope.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar, cast
+
+from dask.base import is_dask_collection
+from dask.sizeof import sizeof
+from distributed import Client
+
+from dask_dml._base.runtime import Runtime, get_runtime
+from dask_dml._base.supervision import open_scope
+from dask_dml._compat.distributed import (
+    is_connected,
+    runs_its_workers,
+)
+from dask_dml._data.base_dataset import BaseDataset
+from dask_dml._data.inputs import get_parties
+from dask_dml._distributed.link import measure_link
+from dask_dml._distributed.locality import read_small_bytes
+from dask_dml._engine.job_context import current_driver
+from dask_dml._jobs.api import refuse_parties, require_client, start_job
+from dask_dml._jobs.call import Call, names_files
+from dask_dml._jobs.driver import (
+    CannotDriveError,
+)
+from dask_dml._supervision.claim import claim_cluster
+from dask_dml._supervision.client import (
+    cluster_client,
+    current_client,
+    is_in_task,
+)
+from dask_dml._supervision.scope import current_policy
+from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_FIT_METHODS = ("fit", "partial_fit", "fit_transform")
+
+# Whether an enclosing call has already decided where the driver runs.
+_is_placed: ContextVar[bool] = ContextVar("is_placed", default=False)
+
+
+def near_workers(function: Callable[P, T]) -> Callable[P, T]:
+    """Make a function of an estimator and data run on a worker if the client is far away."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as result:
+            return function(*args, **kwargs) if result is None else cast(T, result[0])
+
+    return call
+
+
+class FitsNearWorkers:
+    """Mixin that makes an estimator's `fit` run on a worker if the client is far away."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        for name in _FIT_METHODS:
+            if callable(method := vars(cls).get(name)):
+                setattr(cls, name, _wrap_method(cls, name, method))
+
+
+def _wrap_method(cls: type, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with _run_remotely_or_stay(
+            partial(_call_method, cls, name), (self, *args), kwargs
+        ) as result:
+            if result is None:
+                return method(self, *args, **kwargs)
+        fitted, returned = result
+        # The parameters remain the caller's own objects, and not copies of them.
+        parameters = {key: vars(self)[key] for key in self.get_params(False) if key in vars(self)}
+        vars(self).clear()
+        vars(self).update(vars(fitted) | parameters)
+        return self if returned is fitted else returned
+
+    return call
+
+
+def _call_function(function: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, None]:
+    return function(*args, **kwargs), None
+
+
+def _call_method(cls: type, name: str, estimator: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return estimator, getattr(cls, name)(estimator, *args, **kwargs)
+
+
+@contextmanager
+def _run_remotely_or_stay(
+    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Iterator[tuple[Any, Any] | None]:
+    """Open a call's scope, and yield its result from a worker, or None if it should run here."""
+    with open_scope(args[0] if args else None):
+        is_free = bool(args) and not _is_placed.get() and current_driver() is None
+        result = _try_as_job(function, args, kwargs) if is_free else None
+        token = _is_placed.set(is_free or _is_placed.get())
+        try:
+            yield result
+        finally:
+            _is_placed.reset(token)
+
+
+def _try_as_job(
+    function: Callable[..., tuple[Any, Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> tuple[Any, Any] | None:
+    runtime = get_runtime(args[0])
+    client = _choose_cluster(runtime, args[0], [*args[1:], *kwargs.values()])
+    if client is None:
+        return None
+    try:
+        return _run_as_job(client, Call(function, args, kwargs))
+    except CannotDriveError as error:
+        if runtime is not None and runtime.driver == "worker":
+            raise
+        warnings.warn(
+            f"the fit is driven from this process, which is slow because "
+            f"{measure_link(client)}. It cannot move to a worker, since {error}. "
+            "Runtime(driver='client') silences this warning",
+            RuntimeWarning,
+            stacklevel=5,
+        )
+        return None
+
+
+def _run_as_job(client: Client, call: Call) -> tuple[Any, Any]:
+    with claim_cluster(client) as claim:
+        job = start_job(client, call, claim.key, None)
+        with job._cancelled_on_error():
+            result = job._collect(math.inf)
+    assert job._call is not None
+    # The caller's generators advance, as if the call had run in this process.
+    for generator, state in zip(job._call.generators, result.random_states, strict=True):
+        generator.set_state(state)
+    return result.shared, result.private
+
+
+def _choose_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> Client | None:
+    """Return the client whose cluster should host the driver, or None to keep it here."""
+    driver, given = ("auto", None) if runtime is None else (runtime.driver, runtime.client)
+    if (runtime is not None and runtime.stays_in_client) or is_in_task():
+        return None
+    if driver == "worker":
+        refuse_parties(data, "Runtime(driver='worker')")
+        return require_client(given, "Runtime(driver='worker')")
+    client = given or current_client()
+    if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
+        return None
+    if runs_its_workers(client) or any(map(get_parties, data)):
+        return None
+    # Transformers and functions compute wherever Dask's configuration says.
+    if runtime is None and not hasattr(estimator, "runtime") and cluster_client() is None:
+        return None
+    if not _needs_cluster(runtime, estimator, data):
+        return None
+    wait_for_workers(client, partial(fetch_shortage, client), current_policy().wait_for_workers_s)
+    return None if measure_link(client).is_near else client
+
+
+def _needs_cluster(runtime: Runtime | None, estimator: Any, data: Sequence[Any]) -> bool:
+    """Whether a call would use the cluster at all, rather than compute in this process."""
+    if runtime is not None or any(map(_is_lazy, data)):
+        return True
+    # A vectorizer with ``input="filename"`` opens the files in this process.
+    if any(map(names_files, data[:1])) and getattr(estimator, "input", "") != "filename":
+        return True
+    # Transformers fit in-memory data in this process. Models do so only if the data is small.
+    is_model = isinstance(estimator, Mapping) or any(
+        hasattr(estimator, name) for name in ("runtime", "predict")
+    )
+    return is_model and sum(map(sizeof, data)) > read_small_bytes()
+
+
+def _is_lazy(value: Any) -> bool:
+    return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)
