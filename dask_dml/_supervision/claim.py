@@ -15,10 +15,9 @@ from types import MethodType
 from typing import Any
 
 from distributed import Client, Future, Scheduler, SchedulerPlugin
+from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.distributed import (
-    keep_planned_workers,
-)
+from dask_dml._compat.distributed import keep_planned_workers, monotonic
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,
@@ -34,6 +33,7 @@ UNAVAILABLE_RESOURCE = "dml-nowhere"
 # The number of workers that a job asks for doubles at this interval, in seconds. A short job thus
 # starts no machines that would arrive after its end.
 _DOUBLING_S = 2.0
+_RENEWAL_S = 0.25
 
 
 def submit_keepalive(client: Any) -> Any:
@@ -111,6 +111,21 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             # Most clusters call the handler, but dask-gateway calls the method.
             vars(scheduler)["adaptive_target"] = MethodType(adaptive_target, scheduler)
             scheduler.handlers["adaptive_target"] = scheduler.adaptive_target
+            self.renewal = PeriodicCallback(self.renew_keepalives, 1e3 * _RENEWAL_S)
+            self.renewal.start()
+
+        def renew_keepalives(self) -> None:
+            """Keep Dask's no-workers-timeout from failing them, which would leave it idle."""
+            scheduler = self.scheduler
+            if not scheduler.no_workers_timeout:
+                return
+            for task in [*scheduler.unrunnable]:
+                if UNAVAILABLE_RESOURCE in (task.resource_restrictions or ()):
+                    del scheduler.unrunnable[task]  # Dask expects the oldest task first.
+                    scheduler.unrunnable[task] = monotonic()
+
+        async def close(self) -> None:
+            self.renewal.stop()
 
         def count_workers(self) -> float:
             """Return how many workers the job asks for now."""
@@ -126,6 +141,7 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             if finish != "forgotten" or key != self.key:
                 return
             scheduler = self.scheduler
+            self.renewal.stop()
             del scheduler.plugins[self.key[0]]
             if not list_claims(scheduler):
                 del vars(scheduler)["adaptive_target"]
